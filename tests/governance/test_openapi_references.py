@@ -11,7 +11,7 @@ from openapi_spec_validator import validate
 
 from support.needs import need_program
 from support.processes import run
-from test_openapi import POLICY, check_round_trip, describe, load, openapi
+from test_openapi import HERE, LOW, POLICY, check_round_trip, describe, load, openapi
 
 BUNDLERS = {"redocly": "@redocly/cli@2.83.0", "swagger-cli": "@apidevtools/swagger-cli@4.0.4"}
 KEY = {"name": "idempotency-key", "in": "header", "schema": {"type": "string"}}
@@ -84,6 +84,7 @@ FILES = {
     "responses.yaml": OK,
     "parts/all.yaml": {"Key": ref("key.yaml"), "Dry": DRY, "List": [KEY], "Schema": ERROR},
     "parts/key.yaml": KEY,
+    "parts/typed-key.yaml": KEY | {"schema": ref("all.yaml#/Schema")},
     "parts/content.yaml": response(ERROR)["content"],
     "parts/failed.yaml": response(ref("all.yaml#/Schema")),
 }
@@ -161,6 +162,41 @@ def test_a_parameter_that_cannot_be_read_is_named(holdfast: Path, tmp_path: Path
     document = write(tmp_path, {"post": {"parameters": [ref(f"missing.yaml#/{name}")], "responses": OK}})
     done = openapi(holdfast, document)
     assert (done.returncode, f"missing.yaml#/{name}" in done.stderr) == (code, True)
+
+
+@pytest.mark.parametrize("target", ["https://shop.example/idempotency.yaml", "idempotency.yaml", "parts/typed-key.yaml"])
+def test_a_key_of_the_path_that_cannot_be_copied_is_overridden(holdfast: Path, tmp_path: Path, target: str) -> None:
+    document = write(tmp_path, {"parameters": [ref(target)], "post": {"responses": OK}}, FILES)
+    done = openapi(holdfast, document, "--write")
+    assert (done.returncode, target in done.stderr) == (0, True)
+    (added,) = load(document)["paths"]["/charges/{id}"]["post"]["parameters"]
+    assert (added["name"], added["required"]) == ("Idempotency-Key", True)
+    assert describe(holdfast, document, "--check") == 0
+
+
+@pytest.mark.parametrize("target", ["https://shop.example/idempotency.yaml", "parts/key.yaml", "parts/typed-key.yaml"])
+def test_the_override_that_the_last_release_wrote_passes(holdfast: Path, tmp_path: Path, target: str) -> None:
+    document, released = write(tmp_path, {}, FILES), load(HERE / "described-by-0.8.0.yaml")
+    for item in released["paths"].values():
+        item["parameters"] = [*item.get("parameters", []), ref(target)]
+    document.write_text(json.dumps(released))
+    assert describe(holdfast, document, "--check", policy=LOW) == 0
+
+
+@pytest.mark.parametrize(
+    "referrer",
+    [
+        {"put": ref(POST)},
+        {"x-featured": ref(POST)},
+        {"get": {"responses": ref(f"{POST}/responses")}},
+        {"get": {"responses": {"200": {"description": "Found.", "headers": ref(f"{POST}/responses/200/headers")}}}},
+    ],
+)
+def test_a_reference_that_cannot_be_detached_is_named(holdfast: Path, tmp_path: Path, referrer: dict[str, Any]) -> None:
+    document = write(tmp_path, {"post": {"responses": {"200": OK["200"] | {"headers": {}}}}, **referrer})
+    done = openapi(holdfast, document, "--write")
+    assert (done.returncode, "seems protected too" in done.stderr) == (0, True)
+    assert describe(holdfast, document, "--check") == 0
 
 
 def test_refusals_beside_a_default_keep_their_meaning_and_are_shared(holdfast: Path, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use holdfast_client::http::Rules;
 use serde_json::{Value, json};
 
@@ -76,7 +76,9 @@ pub(super) fn state(
         writer.add_components(map_at(stated.as_object_mut().context("it is no map")?, "components")?)?;
     }
     if edition == Edition::Current {
-        writer.detach_referrers(&mut stated, operations)?;
+        for (warning, name) in writer.detach_referrers(&mut stated, operations)? {
+            warnings.entry(warning).or_default().push(name);
+        }
     }
     let value = pointers::add_moves(&stated)?;
     pointers::check_targets(document, &value)?;
@@ -115,8 +117,13 @@ impl Writer<'_> {
         // The list of the path item does not change, so it may be a reference itself.
         let inherited = inherited.map(|list| self.inherited_parameters(list)).unwrap_or_default();
         let wanted = components::parameters(terms, self.rules.profile(), self.edition);
-        for declared in parameters.iter().chain(&inherited) {
+        for declared in &parameters {
             self.check_parameter(declared, &wanted)?;
+        }
+        for declared in &inherited {
+            if let Err(error) = self.check_parameter(declared, &wanted) {
+                self.warn_of_override(&error);
+            }
         }
         for wanted in wanted {
             self.add_parameter(&mut parameters, wanted, &inherited, parameters_before)?;
@@ -128,6 +135,11 @@ impl Writer<'_> {
     }
 
     fn inherited_parameters(&mut self, list: &Value) -> Vec<Value> {
+        if self.edition == Edition::First {
+            // It read no other file, and gave the operation a header of its own.
+            let is_local = |one: &&Value| self.resolver.resolve(one).is_ok_and(|found| !found.is_external());
+            return list.as_array().into_iter().flatten().filter(is_local).cloned().collect();
+        }
         match self.copy(list) {
             Ok(list) => list.as_array().cloned().unwrap_or_default(),
             Err(error) => {
@@ -136,6 +148,11 @@ impl Writer<'_> {
                 Vec::new()
             }
         }
+    }
+
+    /// A parameter of an operation overrides that of its path, so the result is valid without reading or copying the latter.
+    fn warn_of_override(&mut self, error: &anyhow::Error) {
+        self.warnings.insert(format!("the key's header is added, and overrides one of the path: {error:#}"));
     }
 
     /// Looks for a parameter with which the operation would ask for two keys.
@@ -177,7 +194,10 @@ impl Writer<'_> {
         // It keeps its place, in case the author has added parameters after it.
         let place = before.and_then(Value::as_array).and_then(|before| self.find_parameter(before, &wanted));
         let added = match self.find_parameter(inherited, &wanted).and_then(|at| inherited.get(at)) {
-            Some(declared) => self.required_copy(declared, &wanted)?,
+            Some(declared) => self.required_copy(declared, &wanted).unwrap_or_else(|error| {
+                self.warn_of_override(&error);
+                Some(wanted)
+            }),
             None => Some(wanted),
         };
         if let Some(added) = added {
@@ -267,23 +287,31 @@ impl Writer<'_> {
     }
 
     /// Replaces each reference to a changed response or parameter by a copy of what it was. A GET that shares them with
-    /// a protected operation would otherwise seem to need a key, and to be refused.
-    fn detach_referrers(&mut self, stated: &mut Value, operations: &Operations) -> anyhow::Result<()> {
-        let mut copies = Vec::new();
+    /// a protected operation would otherwise seem to need a key, and to be refused. Returns a warning for each reference to
+    /// another changed part, with the name of that part's operation.
+    fn detach_referrers(
+        &mut self,
+        stated: &mut Value,
+        operations: &Operations,
+    ) -> anyhow::Result<Vec<(String, String)>> {
+        let (mut copies, mut warnings) = (Vec::new(), Vec::new());
         for (place, reference) in pointers::references(stated) {
             let Some(pointer) = local_pointer(reference) else { continue };
             let ends = pointer.match_indices('/').map(|(at, _)| at).chain([pointer.len()]);
             let mut splits = ends.filter_map(|at| pointer.split_at_checked(at));
-            let Some((_, within)) = splits.find(|(operation, _)| operations.contains_key(*operation)) else { continue };
+            let found = splits.find_map(|(operation, within)| Some((operations.get(operation)?, within)));
+            let Some(((name, _), within)) = found else { continue };
             let now = local_pointer(&pointers::with_moves(reference, stated)).and_then(|moved| stated.pointer(&moved));
             if self.own.pointer(&pointer).is_none_or(|before| Some(before) == now) {
                 continue;
             }
-            ensure!(
-                matches!(within.split('/').collect::<Vec<_>>().as_slice(), ["", "responses" | "parameters", _]),
-                "{place} refers to {reference:?}, which has to change: {}",
-                how_to_bundle(reference)
-            );
+            if !matches!(within.split('/').collect::<Vec<_>>().as_slice(), ["", "responses" | "parameters", _]) {
+                let advice = how_to_bundle(reference);
+                let warning =
+                    format!("{place} refers to {reference:?}, and so seems protected too. If it is not, {advice}");
+                warnings.push((warning, name.clone()));
+                continue;
+            }
             let referrer = stated.pointer(&place).cloned().unwrap_or_default();
             copies.push((place, with(self.copy(&referrer)?, REPLACES, referrer)));
         }
@@ -292,7 +320,7 @@ impl Writer<'_> {
                 *referrer = copy;
             }
         }
-        Ok(())
+        Ok(warnings)
     }
 
     fn add_components(&self, components: &mut Object) -> anyhow::Result<()> {
