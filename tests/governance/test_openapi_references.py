@@ -164,7 +164,9 @@ def test_a_parameter_that_cannot_be_read_is_named(holdfast: Path, tmp_path: Path
     assert (done.returncode, f"missing.yaml#/{name}" in done.stderr) == (code, True)
 
 
-@pytest.mark.parametrize("target", ["https://shop.example/idempotency.yaml", "idempotency.yaml", "parts/typed-key.yaml"])
+@pytest.mark.parametrize(
+    "target", ["https://shop.example/idempotency.yaml", "idempotency.yaml", "parts/typed-key.yaml"]
+)
 def test_a_key_of_the_path_that_cannot_be_copied_is_overridden(holdfast: Path, tmp_path: Path, target: str) -> None:
     document = write(tmp_path, {"parameters": [ref(target)], "post": {"responses": OK}}, FILES)
     done = openapi(holdfast, document, "--write")
