@@ -231,6 +231,9 @@ async fn a_restarted_node_is_ready_when_it_has_what_it_missed() -> anyhow::Resul
     }
     cluster::with_cluster(config(0), async |cluster| {
         let health = health_address(cluster, 1)?;
+        let is_ready = async || Ok(is_ok(health, "/readyz").await.then_some(()));
+        // A new cluster serves before each node has applied the members of the global groups.
+        harness::until("node 1 is ready", SERVING_DEADLINE, is_ready).await?;
         cluster.until_caught_up().await?;
         cluster.terminate(1).await?;
         let other = Client::http(cluster.addresses(2)?.api);
@@ -248,8 +251,7 @@ async fn a_restarted_node_is_ready_when_it_has_what_it_missed() -> anyhow::Resul
         ensure!(why.contains("catching up"), "{why}");
         cluster.resume(2)?;
         cluster.resume(3)?;
-        harness::until("node 1 is ready", SERVING_DEADLINE, async || Ok(is_ok(health, "/readyz").await.then_some(())))
-            .await?;
+        harness::until("node 1 is ready again", SERVING_DEADLINE, is_ready).await?;
         cluster.kill(2)?;
         cluster.kill(3)?;
         ReserveCall::new("missed", 2).replayed(&Client::http(cluster.addresses(1)?.api)).await.map(drop)

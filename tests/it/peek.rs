@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use serde_json::{Value, json};
 
 use crate::api_hostile::at;
-use crate::cluster::{self, ClusterConfig, SERVING_DEADLINE};
+use crate::cluster::{self, Cluster, ClusterConfig, SERVING_DEADLINE};
 use crate::harness::{self, TestFolder};
 use crate::http;
 use crate::json_session::reserve;
@@ -79,18 +79,33 @@ async fn a_node_without_a_majority_replays_and_says_that_its_word_is_unconfirmed
     .await
 }
 
+/// Waits until node 1 has every commit in its own log, and returns its file `committed`. It applies entries before that.
+async fn until_marked(cluster: &Cluster) -> anyhow::Result<Vec<u8>> {
+    // Each partition has two marks of 32 bytes. The first is of its regional group, and has the index at byte 20.
+    let index_in = |marks: &[u8], partition: u32| {
+        let index = marks.get(partition as usize * 64 + 20..)?.first_chunk()?;
+        Some(u64::from_be_bytes(*index))
+    };
+    cluster.until_caught_up().await?;
+    let groups = cluster.groups(1).await?;
+    harness::until("node 1 marks its commits", SERVING_DEADLINE, async || {
+        let marks = std::fs::read(cluster.data_dir(1).join("committed"))?;
+        let has_all = groups.iter().all(|group| index_in(&marks, group.partition) >= Some(group.applied_index));
+        Ok(has_all.then_some(marks))
+    })
+    .await
+}
+
 #[tokio::test]
 async fn a_node_that_restarts_alone_calls_no_key_unused_that_its_log_completes() -> anyhow::Result<()> {
     cluster::with_cluster(ClusterConfig::default(), async |cluster| {
         reserve_and(cluster.addresses(1)?.api, "earlier", "complete").await?;
-        cluster.until_caught_up().await?;
-        let marks = cluster.data_dir(1).join("committed");
-        let earlier_marks = std::fs::read(&marks)?;
+        let earlier_marks = until_marked(cluster).await?;
         reserve_and(cluster.addresses(1)?.api, "last", "complete").await?;
-        cluster.until_caught_up().await?;
+        until_marked(cluster).await?;
         (1..=3).try_for_each(|node| cluster.kill(node))?;
         // As if it had been killed before it marked the last commits.
-        std::fs::write(&marks, earlier_marks)?;
+        std::fs::write(cluster.data_dir(1).join("committed"), earlier_marks)?;
         cluster.start(1)?;
         let answers = async || Ok(cluster.topology(1).await.ok());
         harness::until("node 1 answers", SERVING_DEADLINE, answers).await?;

@@ -270,6 +270,14 @@ impl Cluster {
 
     /// Copies the files that a node would leave if it crashed now while idle.
     pub(super) fn crashed_copy(&self, id: u64) -> TempDir {
+        // A node applies an entry before it has synced and marked it, unless it is the only one.
+        let Running { group, store, .. } = self.nodes[&id].running.as_ref().expect("the node runs");
+        let applied = group.state().applied.map(|applied| applied.index);
+        self.wait("the commit mark", async {
+            while self.nodes.len() > 1 && store.log().commit_marks().get(self.group_id).map(|id| id.index) < applied {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
         let copy = TempDir::new().unwrap();
         copy_all(self.nodes[&id].directory.path(), copy.path());
         copy
