@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -74,9 +75,6 @@ impl Cluster {
         let dir = TempDir::with_prefix("holdfast-compare-")?;
         // PostgreSQL may run as another user.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711))?;
-        // The listeners stay open until all ports are selected, so that the ports differ.
-        let mut listeners = Vec::new();
-        let mut free_address = || listeners.push_mut(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?).local_addr();
         let (mut nodes, mut proxies) = (Vec::new(), JoinSet::new());
         for id in 1..=node_count {
             let data_dir = dir.path().join(format!("node{id}"));
@@ -223,6 +221,23 @@ impl Cluster {
     }
 }
 
+/// Returns a free address on loopback, another one each time. Its port is below the range from which the system
+/// chooses. Otherwise a server that listens on port 0 could take it before the node that it is meant for starts.
+fn free_address() -> Result<SocketAddr> {
+    const FIRST: u32 = 10_000;
+    const PORTS: u32 = 2_000;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    for _ in 0..PORTS {
+        // Processes that run side by side begin at different ports.
+        let offset = std::process::id() % PORTS * 61 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, u16::try_from(FIRST + offset % PORTS)?));
+        if TcpListener::bind(address).is_ok() {
+            return Ok(address);
+        }
+    }
+    bail!("no port from {FIRST} to {} is free", FIRST + PORTS - 1)
+}
+
 struct Process {
     child: Child,
     kill_signal: Signal,
@@ -244,5 +259,24 @@ impl Drop for Process {
         if self.signal(self.kill_signal).is_ok() {
             let _ = self.child.wait();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn no_other_socket_can_be_given_the_port_of_a_node() {
+        let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
+        let first_ephemeral: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
+        let clusters = [Cluster::new(9, None).await.unwrap(), Cluster::new(9, None).await.unwrap()];
+
+        let nodes = clusters.iter().flat_map(|cluster| &cluster.nodes);
+        let ports: HashSet<_> = nodes.flat_map(|node| [node.api.port(), node.peer_listen.port()]).collect();
+        assert_eq!(ports.len(), 2 * 9 * 2);
+        assert!(ports.iter().all(|port| *port < first_ephemeral), "{ports:?}");
     }
 }
