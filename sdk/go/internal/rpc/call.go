@@ -254,10 +254,12 @@ func (c *Cluster) targetAt(n *node) target {
 
 // newSessionAt needs c.mu.
 func (c *Cluster) newSessionAt(n *node) *session {
-	return newSession(c.ctx, n.address, c.token, c.currentTLS, func() {
+	return newSession(c.ctx, n.address, c.token, c.currentTLS, func(at time.Time) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		n.heardAt = time.Now()
+		if at.After(n.heardAt) {
+			n.heardAt = at
+		}
 	})
 }
 

@@ -41,7 +41,8 @@ type session struct {
 	users    atomic.Int64 // The calls, and the node until it replaces the session.
 	lastID   atomic.Uint64
 	received atomic.Uint64 // Counts the messages of the node.
-	heard    func()        // Called when anything comes from a node.
+	onHeard  func(at time.Time)
+	endedAt  atomic.Pointer[time.Time] // Set before the calls learn that the connection has ended.
 	outbox   chan *pending
 
 	ready  chan struct{} // Closed when the next two fields are set.
@@ -58,8 +59,8 @@ type pending struct {
 	answer  chan *pb.SessionAnswer
 }
 
-func newSession(ctx context.Context, address, token string, config func() *tls.Config, heard func()) *session {
-	s := &session{token: token, heard: heard, outbox: make(chan *pending), ready: make(chan struct{})}
+func newSession(ctx context.Context, address, token string, config func() *tls.Config, onHeard func(time.Time)) *session {
+	s := &session{token: token, onHeard: onHeard, outbox: make(chan *pending), ready: make(chan struct{})}
 	s.ctx, s.end = context.WithCancelCause(ctx)
 	s.users.Store(1)
 	go func() {
@@ -69,12 +70,23 @@ func newSession(ctx context.Context, address, token string, config func() *tls.C
 			go s.write(stream)
 			failure = s.read(stream)
 		}
+		s.endedAt.Store(new(time.Now()))
 		s.end(failure)
 		if s.conn != nil {
 			s.conn.Close()
 		}
 	}()
 	return s
+}
+
+// heard records that something has come from a node. A caller may wake up to its response after the connection has
+// ended. With that time, a dead node would seem to have outlived the calls that it has failed, and keep the gate closed.
+func (s *session) heard() {
+	at := time.Now()
+	if ended := s.endedAt.Load(); ended != nil {
+		at = *ended
+	}
+	s.onHeard(at)
 }
 
 func (s *session) leave() {

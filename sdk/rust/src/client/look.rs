@@ -71,8 +71,9 @@ struct EndedLook {
 }
 
 impl Heard {
-    pub(super) fn record(&self, now: Moment) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    pub(super) fn record(&self, at: Moment) {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *last = (*last).max(Some(at));
     }
 
     pub(super) fn at(&self) -> Option<Moment> {

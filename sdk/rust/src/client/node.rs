@@ -137,7 +137,7 @@ impl Node {
             None => {
                 let sent = Moment::now();
                 let response = Box::pin(with_timeout(limit, unary_call(connection.client.clone(), call))).await;
-                self.note_heard(&response);
+                self.note_heard(&response, None);
                 response.map(|answer| (answer, sent))
             }
         };
@@ -168,7 +168,7 @@ impl Node {
         let response =
             async { method(connection.channel.clone()).await.map_err(|status| SendError::from_status(&status)) };
         let mut response = with_timeout(limit, response).await;
-        self.note_heard(&response);
+        self.note_heard(&response, connection.session.as_ref());
         // A node whose disk hangs still answers these methods. That must not keep a balancer's connection to it open.
         if let Err(failed) = &mut response {
             line.note_result(&connection, received, Some(failed));
@@ -193,7 +193,7 @@ impl Node {
                 Err(error) => return Err(connect_error(&self.address, &error)),
             };
             let topology = request_topology(channel.clone()).await.map_err(|status| SendError::from_status(&status));
-            self.note_heard(&topology);
+            self.note_heard(&topology, None);
             match topology?.into_inner().healthy {
                 None => return Ok(Finding::Old),
                 Some(false) => return Ok(Finding::Unhealthy),
@@ -212,9 +212,12 @@ impl Node {
         })
     }
 
-    fn note_heard<T>(&self, result: &Result<T, SendError>) {
+    /// A caller may wake up to its response after the session of that connection has ended. With that time, a dead node
+    /// would seem to have outlived the calls that it has failed, and keep the gate closed.
+    fn note_heard<T>(&self, result: &Result<T, SendError>, session: Option<&Session>) {
         if result.as_ref().err().is_none_or(|failed| failed.is_from_node) {
-            self.heard.record(Moment::now());
+            let now = Moment::now();
+            self.heard.record(session.and_then(Session::ended_at).unwrap_or(now));
         }
     }
 
@@ -293,7 +296,7 @@ impl Node {
             Transport::Unary => None,
             Transport::Session => {
                 let opened = Session::open(client.clone(), self.heard.clone()).await;
-                self.note_heard(&opened);
+                self.note_heard(&opened, opened.as_ref().ok());
                 Some(opened?)
             }
         };
@@ -415,4 +418,35 @@ fn connect_error(address: &str, error: &tonic::transport::Error) -> SendError {
 
 fn unreachable(message: String) -> SendError {
     SendError::connection_error(codes::UNREACHABLE, Certainty::Definite, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use tonic::transport::server::{Server, TcpIncoming};
+
+    use super::*;
+    use crate::client::Client;
+
+    #[tokio::test]
+    async fn a_response_counts_as_heard_no_later_than_the_end_of_its_session() {
+        // The node ends each session after its first message.
+        let hello = v1::SessionResponse { answers: Vec::new(), max_in_flight: 1 }.encode_to_vec();
+        let frame = [vec![0, 0, 0, 0, u8::try_from(hello.len()).unwrap()], hello].concat();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::builder().nodes([listener.local_addr().unwrap().to_string()]).connect_lazy().unwrap();
+        let routes = axum::Router::new().fallback(async || frame).into();
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(Server::builder().add_routes(routes).serve_with_incoming(TcpIncoming::from(listener)));
+
+        let node = Node::new(client.0.view().nodes()[0].node.address(), &client.0.settings).unwrap();
+        let wakes_late = async |_| {
+            while node.slots[0].connection(node.auth.generation()).is_some() {
+                tokio::task::yield_now().await;
+            }
+            Ok(tonic::Response::new(Moment::now()))
+        };
+        let ended = node.request(Duration::from_secs(30), wakes_late).await.unwrap();
+        assert!(node.heard.at().unwrap() <= ended);
+    }
 }

@@ -76,8 +76,7 @@ struct SessionState {
     max_new_calls: usize,
     node: NodeLoad,
     send_waker: Option<Waker>,
-    /// The session has ended.
-    ended: bool,
+    ended_at: Option<Moment>,
 }
 
 impl SessionState {
@@ -195,7 +194,11 @@ impl Session {
 
     /// Whether the session has ended.
     pub(super) fn has_ended(&self) -> bool {
-        self.0.shared.state().ended
+        self.ended_at().is_some()
+    }
+
+    pub(super) fn ended_at(&self) -> Option<Moment> {
+        self.0.shared.state().ended_at
     }
 
     /// Waits for a place, sends a call, and waits for its response.
@@ -227,7 +230,7 @@ impl Session {
         let (sender, answer) = oneshot::channel();
         let traceparent = TraceContext::current().map(|context| context.to_string()).unwrap_or_default();
         let mut inside = self.0.shared.state();
-        if inside.ended {
+        if inside.ended_at.is_some() {
             return Err(connection_lost(Certainty::Definite, "the session ended before the call was sent"));
         }
         if inside.queued() >= MAX_QUEUED {
@@ -337,7 +340,7 @@ impl Shared {
     /// Ends the session. Queued calls fail as definite, sent ones as indefinite.
     fn end(&self, failed: &SendError) {
         let mut inside = self.state();
-        inside.ended = true;
+        inside.ended_at.get_or_insert_with(Moment::now);
         inside.grant_calls.clear();
         inside.queue.clear();
         inside.waiting_reserves.clear();
@@ -375,7 +378,7 @@ impl Stream for RequestStream {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<v1::SessionRequest>> {
         let mut inside = self.0.state();
-        if inside.ended {
+        if inside.ended_at.is_some() {
             return Poll::Ready(None);
         }
         let calls = next_batch(&mut inside, Moment::now());

@@ -64,9 +64,13 @@ record Reply(int status, Map<String, String> headers, byte[] body, Json parsed, 
         return new Reply(line.get("status").integer(), headers, new byte[0], line.get("body"), true);
     }
 
+    boolean isOfSession() {
+        return parsed != null;
+    }
+
     /** Throws {@link IllegalArgumentException}. */
     Json json() {
-        return parsed != null ? parsed : Json.parse(body);
+        return isOfSession() ? parsed : Json.parse(body);
     }
 
     private static Map<String, String> headers(InputStream in) throws IOException {

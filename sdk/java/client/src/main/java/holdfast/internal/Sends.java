@@ -74,7 +74,11 @@ final class Sends {
                 if (reply.status() == 200) {
                     recordAnswer(node, reply, send);
                     Json json = Wire.success(reply);
-                    node.hear();
+                    // The session's reader has recorded the answer. This thread may wake up after the node has died,
+                    // and with that time it would keep the gate closed for the calls that ended with the session.
+                    if (!reply.isOfSession()) {
+                        node.hear();
+                    }
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
                         Caller.Answer answer = send.answer(reply, json, !isDefinite);
                         return Caller.decoded(() -> decode.apply(answer));

@@ -87,6 +87,19 @@ class SessionTest {
     }
 
     @Test
+    void anAnswerCountsAsHeardWhenItIsReadAndNotWhenItsCallerWakesUp() throws Exception {
+        // A topology is read in the background, and would count as heard at any moment.
+        node.topology = "<html>";
+        openSession();
+        Running call = start(RESERVE);
+        node.next().answer();
+        assertThat(call.end()).isEqualTo("ok");
+        // The reader records the node's work before it wakes the caller.
+        ClusterView.Node address = caller.view().addresses().get(0);
+        assertThat(address.heardAt.nanoTime() - address.workedAt.nanoTime()).isNotPositive();
+    }
+
+    @Test
     void aLoweredLimitIsObeyedAndCompletionsPassIt() throws Exception {
         ScriptedNode.Peer session = openSession();
         start(RESERVE, 2);
