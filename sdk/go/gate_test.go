@@ -61,6 +61,10 @@ func (n *scriptedNode) serve(_ any, stream grpc.ServerStream) error {
 
 func (n *scriptedNode) client(t *testing.T, config Config) *Client {
 	server, listener := grpc.NewServer(grpc.UnknownServiceHandler(n.serve)), check.Must(net.Listen("tcp", "127.0.0.1:0"))
+	// An open connection keeps the port after stop. Otherwise the node of another test could get it, and answer there.
+	for _, end := range []net.Conn{check.Must(net.Dial("tcp", listener.Addr().String())), check.Must(listener.Accept())} {
+		t.Cleanup(func() { end.Close() })
+	}
 	go server.Serve(listener)
 	n.stop = server.Stop
 	t.Cleanup(server.Stop)
