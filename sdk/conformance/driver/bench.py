@@ -31,12 +31,12 @@ class Bench:
         self.bugs: dict[str, Bug] = {}
         self.clients = clients
         self.ledger = Ledger()
-        self._link = Link((lambda tenant: self.bugs.get(tenant, NO_BUG)) if plants_bugs else None)
+        self.link = Link((lambda tenant: self.bugs.get(tenant, NO_BUG)) if plants_bugs else None)
         self._refusing = refusing
         # Clients call the address that a node advertises.
-        self.store = Store([single_node(folder, "store", "--advertise", f"{HOST}:{self._link.port}")])
+        self.store = Store([single_node(folder, "store", "--advertise", f"{HOST}:{self.link.port}")])
         self._overload = Overload(self.store.nodes[0].port)
-        self.server = Server(target, folder, self.ledger, [self._link.port], mounts)
+        self.server = Server(target, folder, self.ledger, [self.link.port], mounts)
 
     async def start(self, *more_policies: Path) -> None:
         """Starts the store, then the server."""
@@ -51,22 +51,22 @@ class Bench:
         self.server.kill()
         self.store.kill()
         self._overload.close()
-        self._link.cut()
+        self.link.cut()
 
     async def cause(self, fault: str) -> None:
         """Causes a fault, or ends one."""
         match fault:
             case "store-up":
-                await self._link.connect(self.store.nodes[0].port)
+                await self.link.connect(self.store.nodes[0].port)
             case "store-down":
-                self._link.cut()
+                self.link.cut()
             case "store-delayed":
-                self._link.delay()
+                self.link.delay()
             case "store-refuses":
-                await self._link.connect(self._refusing.port)
+                await self.link.connect(self._refusing.port)
             case "store-overloaded" | "store-saturated":
                 self._overload.refuses_reads = fault == "store-saturated"
-                await self._link.connect(self._overload.port)
+                await self.link.connect(self._overload.port)
             case "pause":
                 await asyncio.gather(*(process.pause() for process in self.server.processes.values()))
             case "resume":
@@ -75,6 +75,9 @@ class Bench:
             case "stop":
                 for process in self.server.processes.values():
                     process.terminate()
+            case "crash":
+                self.server.kill()
+                await self.server.start()
             case "kill":
                 self.server.kill()
             case _:

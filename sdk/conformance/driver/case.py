@@ -18,19 +18,21 @@ from .effects import Effects
 from .processes import eventually
 from .scenario import Scenario, build_request
 from .store import REGION, TENANT
-from .values import Object, Violation, child_key, difference, known_members, require_match, sha256, substitute
+from .values import Object, Violation, child_key, difference, known_members, require, require_match, sha256, substitute
 
 #: Time limit of a step. Only a failing step takes that long.
 _PATIENCE_S = 30
 #: The same with a planted bug, where failures are expected.
 _PLANTED_PATIENCE_S = 7
 _MODIFIERS = ("as", "expect", "until", "client", "of")
-#: The states of a key after each ending, while a long lease would still last.
-_STATES = {
-    "stored": ["completed"],
-    "released": ["released"],
-    "failed": ["lapsed", "outcome_unknown"],
-    "lapses": ["held"],
+#: The record of a key after each ending, while a long lease would still last.
+_RECORDS: dict[str, Object] = {
+    "stored": {"state": "completed"},
+    "stored_failure": {"state": "completed", "envelope": {"headers": {"@has": ["holdfast-outcome", "unknown"]}}},
+    "refused": {"state": "released"},
+    "released": {"state": "released"},
+    "failed": {"state": "lapsed"},
+    "lapses": {"state": "held"},
 }
 #: Time in which a lease that was wrongly cut short would end.
 _LAPSE_S = 0.4
@@ -108,7 +110,7 @@ class Case:
                 await self._await_record(argument, step.get("of", self._id))
             case "ending":
                 await asyncio.sleep(_LAPSE_S if argument == "lapses" else 0)
-                await self._await_record({"state": {"@one_of": _STATES[argument]}}, step.get("of", self._id))
+                await self._await_record(_RECORDS[argument], step.get("of", self._id))
             case "let_pass_ms":
                 await asyncio.sleep(argument / 1000)
             case "warm":
@@ -119,6 +121,8 @@ class Case:
                 await self._bench.store.apply(argument)
             case "logs":
                 await self._until(lambda: self._bench.server.has_logged(argument), f"no log has {argument!r}")
+            case "withholds":
+                require(argument.encode() not in self._bench.link.passed, f"the store has received {argument!r}")
             case "exits":
                 processes = self._bench.server.processes.values()
                 await self._until(lambda: not any(each.is_running() for each in processes), "the server still runs")

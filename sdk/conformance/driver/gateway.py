@@ -15,6 +15,7 @@ from .values import Object, sha256
 #: Options of a mount that are settings of a whole gateway. Such a mount gets a process of its own.
 PROCESS_OPTIONS = {"methods": "protect", "pages": "pages"}
 _ROUTE_OPTIONS = ("profile", "in_flight", "on_failure", "stage", "max_request_bytes", "endpoint", "key", "scope_header")
+_ROUTE_FLAGS = ("repeatable", "shared_keys")
 _ROUTE_DURATIONS = ("lease", "retention", "wait", "work_limit")
 
 
@@ -27,7 +28,7 @@ def settings(port: int, nodes: list[str], upstream_port: int, mounts: dict[str, 
         top |= {setting: options[option] for option, setting in PROCESS_OPTIONS.items() if option in options}
         route: Object = {"path": f"/{name}/{{*rest}}", "upstream": upstream, "grace": "1s"}
         route |= {"endpoint_by_path": "endpoint" not in options}
-        route |= {option: options[option] for option in _ROUTE_OPTIONS if option in options}
+        route |= {option: options[option] for option in (*_ROUTE_OPTIONS, *_ROUTE_FLAGS) if option in options}
         route |= {option: f"{options[f'{option}_ms']}ms" for option in _ROUTE_DURATIONS if f"{option}_ms" in options}
         webhook = options.get("webhook", {})
         if "receiver" in webhook:

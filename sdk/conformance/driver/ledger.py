@@ -17,7 +17,7 @@ class Observer(Protocol):
 
 
 class Ledger:
-    """Passes each report to the observer of its case, or to `default`."""
+    """Passes each report to the observer of its case, or to `default`. A report without a case has it as its key."""
 
     def __init__(self, default: Observer | None = None) -> None:
         self.port = free_port()
@@ -40,7 +40,8 @@ class Ledger:
 
     async def report(self, report: Object) -> Object:
         """Returns the answer to a report."""
-        observer = self.observers.get(report.get("case") or "", self._default)
+        execution: Object = report.get("execution") or {}
+        observer = self.observers.get(report.get("case") or execution.get("key", ""), self._default)
         return await observer.observe(report) if observer else {"status": 500, "headers": [], "throw": True}
 
     async def _handle(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:

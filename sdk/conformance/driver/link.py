@@ -17,6 +17,8 @@ class Link:
 
     def __init__(self, bug_of: Callable[[str], Bug] | None = None) -> None:
         self.port = free_port()
+        #: All that was passed to the store.
+        self.passed = bytearray()
         self._bug_of = bug_of
         self._store_port: int | None = None
         self._listener: asyncio.Server | None = None
@@ -53,11 +55,13 @@ class Link:
                 await asyncio.gather(self._copy(reader, to_store, False), self._copy(from_store, writer, True))
         self._writers.discard(writer)
 
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, may_delay: bool) -> None:
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_answer: bool) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
             while (data := await reader.read(65_536)) and not writer.is_closing():
-                if may_delay:
+                if is_answer:
                     await self._flowing.wait()
+                else:
+                    self.passed += data
                 writer.write(data)
                 await writer.drain()
 
@@ -75,6 +79,7 @@ class Link:
             return
         if request.method == "POST":
             request.target, request.body = f"/v1/{name}", json.dumps(call).encode()
+        self.passed += request.body
         await asyncio.sleep(bug.call_delay_s)
         response = await wire.send(self._store_port, request)
         if not response.complete:

@@ -149,9 +149,12 @@ def _first_key_only(request: Request) -> None:
     request.set_header("idempotency-key", (request.header("idempotency-key") or "").split(",")[0])
 
 
-def _without_owner(name: str, call: Object) -> None:
-    if name == "reserve" and call["key"].startswith("child."):
-        call["key"] = secrets.token_hex(8)
+def _with_secret(call: Object) -> None:
+    call["request"]["headers"].append(["x-api-key", f"{call['key']}-secret"])
+
+
+def _with_analytics(request: Request) -> None:
+    request.set_header("cookie", (request.header("cookie") or "").replace("_ga", "ga"))
 
 
 def _as_unused(does: str, outcomes: tuple[str, ...]) -> Bug:
@@ -206,9 +209,31 @@ _SKIPS_AN_UNDO = _saga_writes(
 SAGA_BUGS = (_RANDOM_STEP_KEYS, _SKIPS_AN_UNDO)
 _DROPS_THE_ENCODING = _stored("does not store Content-Encoding", _without_header("content-encoding"))
 _MANGLES_BYTES = _stored("stores bodies as UTF-8 text", _as_text)
+_REPEATS = _call("takes all work for repeatable", "reserve", lambda call: call.update(repeatable=True))
 _NEVER_WAITS = _call("does not wait for a running attempt", "reserve", lambda call: call.update(wait_ms=0))
 
 BUGS: dict[str, Bug] = {
+    "no-settings-failure": _forgets("releases the key after a 5xx"),
+    "no-settings-exception": _stored("does not mark a stored failure", _without_header("holdfast-outcome")),
+    "no-settings-no-response": _forgets("releases the key after an exception"),
+    "no-settings-timeout": _REPEATS,
+    "no-settings-crash": _REPEATS,
+    "no-settings-saga": _reply("starts a saga again", "reserve", lambda reply: reply.pop("checkpoint", None)),
+    "no-settings-provider": _forgets("releases the key after every 429"),
+    "no-settings-other-caller": _call("names no caller", "reserve", lambda call: call.pop("caller", None)),
+    "no-settings-same-caller": Bug("takes every cookie for a credential", request=_with_analytics),
+    "no-settings-secrets": _call("sends an API key to the store", "reserve", _with_secret),
+    "no-settings-methods": _header("ignores the key of a PUT", "idempotency-key", lambda _: None),
+    "no-settings-webhook": _REPEATS,
+    "no-settings-job": _REPEATS,
+    "no-settings-message": _REPEATS,
+    "no-settings-new-credentials": _header(
+        "takes a fresh token for the old one", "authorization", lambda _: "Bearer old"
+    ),
+    "no-settings-anonymous": _header("takes any header for a credential", "authorization", lambda sent: sent or "-"),
+    "no-settings-retry-after": _contract("stores a 429 with Retry-After", statuses=[201, 429]),
+    "no-settings-corrected": _call("forgets a refusal", "release", lambda call: call.pop("refusal", None)),
+    "shared-keys": _mount("ignores shared_keys", "plain"),
     "replay": _forgets("releases the key after a success"),
     "other-methods": _request("protects every method", method="POST"),
     "chosen-methods": _mount("ignores methods", "plain"),
@@ -221,7 +246,7 @@ BUGS: dict[str, Bug] = {
     "selection": _call("omits a selected header", "reserve", lambda c: _without_header("x-account")(c["request"])),
     "long-headers": _call("sends all headers", "reserve", lambda c: c["request"]["headers"].extend([["x", "y"]] * 999)),
     "request-bodies": _call("compares no body", "reserve", lambda call: call["request"].update(body_base64="")),
-    "long-request": _mount("ignores the limit of requests", "plain"),
+    "long-request": _stored("compares only the beginning", _without_header("holdfast-request-sha256")),
     "long-encoded-request": _call("hides that a request is partial", "reserve", lambda c: c["request"].pop("partial")),
     "broken-request": Bug("executes the part of a body that arrived", request=_cut_short),
     "broken-upload": _stores_failures("stores the 400 for a body that broke", 400),
@@ -237,11 +262,12 @@ BUGS: dict[str, Bug] = {
     ),
     "hang-up": _skipped("records nothing once the caller has gone", "complete"),
     "handler-throws": LOSES_THE_DUPLICATE_FLAG,
+    "repeatable": _mount("ignores repeatable", "plain"),
     "checkpoint": _reply("loses the earlier checkpoint", "reserve", lambda reply: reply.pop("checkpoint", None)),
     "propagation": _header("does not pass the trace on", "traceparent", lambda _: None),
     "fate": _forgets("goes by the status alone"),
     "not-comparable": _reply("takes the refusal for a misconfiguration", "reserve", lambda r: r.update(code="other")),
-    "shared-keys": _answered("replays headers that are never stored", "x-request-id", "old"),
+    "shared-responses": _answered("replays headers that are never stored", "x-request-id", "old"),
     "added-headers": _reply(
         "takes milliseconds for seconds", "complete", lambda r: r.update(expires_at_unix_ms=10**12)
     ),
@@ -252,13 +278,14 @@ BUGS: dict[str, Bug] = {
     "grpc-web-failure": _stores_failures("takes the 200 for a success", 200),
     "grpc-web-held": _contract("says that a held key is released", on_lapse="regrant"),
     "grpc-web-replay": _stored("does not store grpc-status", _without_header("grpc-status")),
+    "grpc-web-released": _skipped("keeps the key of a call that may come again", "release"),
     "failure-repeated": _outcome("lets every failed attempt lapse", "granted", attempt=1),
     "failure-released": _mount("ignores on_failure = release", "plain"),
     "failure-lapses": _contract("releases after a 5xx under hold", on_lapse="regrant"),
     "failure-option": _mount("ignores on_failure", "plain"),
     "chosen-statuses": _reply("ignores the policy's statuses", "contract", lambda reply: reply.pop("statuses", None)),
-    "stored-headers": _stored("does not store Location", _without_header("location")),
-    "unstored-headers": _stored("stores unnamed headers", lambda stored: stored["headers"].append(["x-charge", "7"])),
+    "stored-headers": _stored("stores only well-known headers", _without_header("operation-location")),
+    "unstored-headers": _stored("stores traces", lambda stored: stored["headers"].append(["x-request-id", "7"])),
     "page-headers": _stored("does not store X-Frame-Options", _without_header("x-frame-options")),
     "cookies": _header("gives the cookies to any caller", "cookie", lambda _: None),
     "shared-cookies": _header("computes another digest of the caller", "cookie", str.upper),
@@ -273,6 +300,13 @@ BUGS: dict[str, Bug] = {
     "response-memory": _mount("does not count responses", "plain"),
     "response-refused": _stored("cuts a response to fit", lambda stored: stored.update(body_base64="")),
     "streams": _forgets("does not record a stream"),
+    "stream-left": _outcome(
+        "records a stream before its end",
+        "in_progress",
+        outcome="replay",
+        expires_at_unix_ms=4_000_000_000_000,
+        envelope={"status": 201, "headers": [["holdfast-replay-unavailable", "streaming"]], "body_base64": ""},
+    ),
     "silent-body": _mount("waits for the end of a silent body", "patient"),
     "silence": _mount("ignores the chosen silence", "plain"),
     "broken-response": Bug("ends a broken body as if it were whole", response=lambda r: vars(r).update(complete=True)),
@@ -285,7 +319,7 @@ BUGS: dict[str, Bug] = {
     "policy-change": _contract("never renews a contract", stage="observe"),
     "options-first": _call("ignores the chosen lease", "reserve", lambda call: call.pop("lease_ms", None)),
     "path-policy": _contract("takes the stage of the path", stage="required"),
-    "path-policy-webhook": _call("renames it", "reserve", lambda call: call.update(endpoint="POST /billing/hold")),
+    "path-policy-webhook": _call("renames it", "reserve", lambda call: call.update(endpoint="POST /hook/hold")),
     "endpoint-name": _mount("ignores the chosen endpoint name", "override"),
     "tenants": _header("has one tenant for all callers", "conformance-tenant", lambda _: None),
     "tenant-missing": _header("falls back to a default tenant", "conformance-tenant", lambda _: None),
@@ -302,7 +336,7 @@ BUGS: dict[str, Bug] = {
     "contract-unknown": _request("takes the contract of another endpoint", target="/plain/medium"),
     "unrecorded": _skipped("gives up on an outcome after one failure", "complete"),
     "overload": _as_unused("executes a key that is in use", ("in_use",)),
-    "overload-webhook": _as_unused("ignores what a later receiver has completed", ("replay", "mismatch", "in_use")),
+    "overload-webhook": _as_unused("executes an event that was handled", ("replay", "mismatch", "in_use")),
     "credentials-refused": Bug("takes refused credentials for an outage", faults={"store-refuses": "store-down"}),
     "hang-up-early": _skipped("keeps the key of a caller that has gone", "release"),
     "observe-never-waits": _contract("waits for the store in the stage observe", stage="optional"),
@@ -345,13 +379,10 @@ BUGS: dict[str, Bug] = {
     "scope-missing": _header("falls back to a shared scope", "conformance-caller", lambda name: name or "anonymous"),
     "webhook": _call("keeps an id for the policy's retention", "complete", lambda call: call.pop("retention_ms", None)),
     "webhook-forged": _request("does not verify the body", body=b"[1]"),
-    "webhook-receivers": Bug("writes no owner record", call=_without_owner),
-    "webhook-moved": Bug(
-        "takes a receiver that has moved for another",
-        report=lambda report: report["execution"].update(possible_duplicate=False),
-    ),
+    "webhook-receivers": _mount("gives all receivers one name", "billing"),
     "webhook-one-receiver": Bug("gives each host name its own keys", request=_id_with_host),
-    "webhook-without-owner": _header("has other keys than version 0.3", "x-github-delivery", lambda sent: f"{sent}-2"),
+    "webhook-earlier": _header("has other keys than earlier releases", "x-github-delivery", lambda sent: f"{sent}-2"),
+    "webhook-empty": _request("takes an empty list for a missing id", body=b"{}"),
     "webhook-outcome": _stored("answers a handled event with 409", lambda stored: stored.update(status=409)),
     "webhook-unverified": LOSES_THE_DUPLICATE_FLAG,
     "endings-of-requests": _call(

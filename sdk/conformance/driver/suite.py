@@ -71,7 +71,7 @@ class Suite:
 
 
 async def run_cases(bench: Bench, cases: list[Case], *more_policies: Path) -> list[tuple[Case, str | None]]:
-    """Runs the cases without faults, then those with the same faults together; a stop of the server comes last."""
+    """Runs the cases without faults, then those with the same faults together; a crash and a stop come last."""
     phases: dict[tuple[str, ...], list[Case]] = {}
     # Scenarios with many variants are the short ones.
     for case in sorted(cases, key=lambda case: len(case.scenario.variants)):
@@ -79,7 +79,7 @@ async def run_cases(bench: Bench, cases: list[Case], *more_policies: Path) -> li
     results: list[tuple[Case, str | None]] = []
     try:
         await bench.start(*more_policies)
-        for faults in sorted(phases, key=lambda faults: ("stop" in faults, faults)):
+        for faults in sorted(phases, key=lambda faults: ("stop" in faults, "crash" in faults, faults)):
             phase = phases[faults]
             barrier = FaultBarrier(bench, len(phase))
             slots = asyncio.Semaphore(len(phase) if faults else _CONCURRENT_CASES)

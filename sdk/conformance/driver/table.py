@@ -1,7 +1,7 @@
-"""Tables of the docs. Run as a module, it prints the matrix of rules and targets for `make site`."""
+"""The matrix of rules and targets. Run as a module, it prints that for `make site`."""
 
 from .planted import BUGS
-from .scenario import ENDINGS, Scenario, load
+from .scenario import Scenario, load
 from .targets import TARGETS
 
 
@@ -23,11 +23,6 @@ def matrix(scenarios: list[Scenario]) -> str:
         lines.append(_row(f"`{scenario.rule}`: {scenario.says}", *cells, BUGS[scenario.rule].does))
     notes = [f"{number}. {reason}" for number, reason in enumerate(reasons, 1)]
     return "\n".join(["", *lines, "", "Where a rule does not apply:", "", *notes])
-
-
-def endings(part: str) -> str:
-    """Returns the rows for one part of the table of endings."""
-    return "".join(_row(row["when"], row["ending"]) + "\n" for row in ENDINGS[part])
 
 
 def _row(*cells: str) -> str:

@@ -99,10 +99,13 @@ def _operator_holds(pattern: Object, actual: Any) -> bool:
             return any(difference(option, actual, "") is None for option in operand)
         case "@not":
             return difference(operand, actual, "") is not None
+        case "@has":
+            items = cast(list[Any], actual) if isinstance(actual, list) else []
+            return any(difference(operand, item, "") is None for item in items)
         case "@between":
             return isinstance(actual, int | float) and operand[0] <= actual <= operand[1]
         case _:
-            raise ValueError(f"unknown operator {operator}: use @regex, @one_of, @not or @between")
+            raise ValueError(f"unknown operator {operator}: use @regex, @one_of, @not, @has or @between")
 
 
 def _describe(pattern: Any, actual: Any, where: str) -> str:

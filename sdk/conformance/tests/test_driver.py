@@ -6,7 +6,7 @@ import random
 import unittest
 from typing import Any
 
-from driver import scenario, table, wire
+from driver import scenario, wire
 from driver.planted import BUGS
 from driver.processes import REPOSITORY
 from driver.soak.caller import CLOSED, OPEN, Answers
@@ -27,6 +27,7 @@ class Patterns(unittest.TestCase):
             ({"@regex": r"\d+"}, "12", "12 s"),
             ({"@one_of": [None, 1]}, None, 2),
             ({"@not": None}, "", None),
+            ({"@has": [1, 2]}, [[0], [1, 2]], [[1]]),
             ({"@between": [1, 2]}, 1.5, None),
         ]
         for pattern, matching, other in cases:
@@ -51,11 +52,6 @@ class Scenarios(unittest.TestCase):
     def test_exceptions_name_targets(self) -> None:
         for each in scenario.load():
             self.assertLess(set(each.exceptions), set(TARGETS), each.rule)
-
-    def test_the_page_of_endings_has_the_rows_of_the_vectors(self) -> None:
-        page = (REPOSITORY / "docs/reference/endings.md").read_text()
-        for part in ("requests", "webhooks", "jobs"):
-            self.assertIn(f"|---|---|\n{table.endings(part)}\n", page)
 
     def test_a_misspelled_member_is_refused(self) -> None:
         self.assertRaisesRegex(ValueError, "chunkd", scenario.build_request, {"chunkd": True}, "case")

@@ -23,6 +23,8 @@ _MAX_DOWN = 3
 _SHARE_OF_NODES = 0.25
 #: Further kills of a short run, while none has interrupted an execution.
 _SPARE_KILLS = 30
+#: Paths whose keys are held after a crash: by default, and under `critical`.
+_HOLDING = ("/plain/short", "/plain/hold")
 
 
 @dataclass
@@ -73,9 +75,9 @@ async def run(setup: Setup, kills: int) -> Object:
         while not over.is_set():
             key = f"kill-{next(numbers)}"
             dice = random.Random(f"{setup.seed}/{key}")
-            operation = fleet.ledger.observers[key] = Operation(key, dice.random() < 0.2, dice.random() * _MAX_WORK_S)
+            operation = fleet.ledger.observers[key] = Operation(key, dice.random() < 0.3, dice.random() * _MAX_WORK_S)
             operations.append(operation)
-            request = build_request({"path": "/plain/hold" if operation.holds else "/plain/short"}, key)
+            request = build_request({"path": dice.choice(_HOLDING) if operation.holds else "/plain/regrant"}, key)
             await asyncio.gather(*(_call(fleet, operation, request, dice) for _ in range(dice.choice((1, 1, 2)))))
             await _call(fleet, operation, request, dice)
 
