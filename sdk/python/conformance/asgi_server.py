@@ -145,6 +145,7 @@ class Service:
         key = request.headers["idempotency-key"]
         payload = Payload.json(body.decode())
         options: Json = {"tenant": self._tenant(request.scope), "endpoint": f"POST {path}", "wait": 0}
+        options["repeatable"] = request.headers.get("conformance-repeatable") == "true"
 
         async def work(execution: Execution) -> Envelope:
             report = scripted.effect(request.headers.get("conformance-case"), "POST", path, body)

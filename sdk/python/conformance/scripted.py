@@ -34,6 +34,8 @@ _RULES = (
     "profile",
     "in_flight",
     "on_failure",
+    "repeatable",
+    "shared_keys",
     "stage",
     "lease",
     "retention",

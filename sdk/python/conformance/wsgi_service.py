@@ -43,6 +43,7 @@ class Service:
         key: str = environ["HTTP_IDEMPOTENCY_KEY"]
         payload = Request.json(body.decode())
         options: Json = {"tenant": self.tenant(environ), "endpoint": f"POST {path}", "wait": 0}
+        options["repeatable"] = environ.get("HTTP_CONFORMANCE_REPEATABLE") == "true"
 
         def work(execution: Execution) -> Envelope:
             report = scripted.effect(environ.get("HTTP_CONFORMANCE_CASE"), "POST", path, body)

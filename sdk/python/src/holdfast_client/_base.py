@@ -92,6 +92,10 @@ class BaseClient(Generic[R]):
         """Returns a new tagged key with the newest known epoch of its home. Keep it for all retries."""
         return self._store.mint_key(self._tenant(tenant), home)
 
+    def _key_space(self, tenant: str | None) -> object:
+        """Is equal for two clients that share their keys."""
+        return frozenset(self._store.caller.settings.nodes), self._tenant(tenant)
+
     def _tenant(self, tenant: str | None) -> str:
         # An empty name is an error of the caller, which the store reports. It must not select the default tenant.
         return self.tenant if tenant is None else tenant

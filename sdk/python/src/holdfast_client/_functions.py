@@ -10,6 +10,8 @@ import itertools
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from types import CodeType
 from typing import Any, TypeAlias, TypedDict, cast
 
 from . import _typed_digest, _typed_json
@@ -29,13 +31,11 @@ _MAX_SPELLINGS = 1024
 _NEW_PAYLOAD = "With another payload, retries of earlier calls get a mismatch"
 # Names may be made at run time. Those beyond this number are not checked.
 _MAX_CHECKED_NAMES = 4096
-_SAME_NAME = (
-    "two functions have one name, so only one of them runs for a key: rename one if it has another effect. "
-    f"A new name {CHANGES_KEYS}: name=%r functions=%s, %s"
-)
+# How deep a result that cannot be stored is searched for work that has not happened.
+_MAX_DEPTH = 8
 
-_first_functions: dict[tuple[str, str], str | None] = {}
-"""Where the first function of a tenant and name is defined. `None` once the name was reported."""
+_definitions: dict[tuple[object, str], _Definition] = {}
+"""The function of each name, by its store and tenant."""
 
 
 class RunOptions(TypedDict, total=False):
@@ -47,6 +47,7 @@ class RunOptions(TypedDict, total=False):
     wait: float
     retention: float | None
     work_limit: float
+    repeatable: bool
     release_for: ErrorClasses
     lapse_for: ErrorClasses
 
@@ -59,24 +60,51 @@ def check_options(key: object, payload: object, options: RunOptions) -> None:
     NamedErrors(options.get("release_for", ()), options.get("lapse_for", ()))
 
 
-def check_name(tenant: str, name: str, function: Callable[..., object]) -> None:
-    """Warns once if another function has the name. A closure that is decorated again is the same function."""
-    if (tenant, name) not in _first_functions and len(_first_functions) >= _MAX_CHECKED_NAMES:
+def check_name(owner: object, name: str, function: Callable[..., object]) -> None:
+    """Raises `ValueError` if another function has the name. `owner` stands for the store and the tenant."""
+    if (owner, name) not in _definitions and len(_definitions) >= _MAX_CHECKED_NAMES:
         return
-    place = _definition(function)
-    first = _first_functions.setdefault((tenant, name), place)
-    if first not in (None, place):
-        _first_functions[tenant, name] = None
-        log.warning(_SAME_NAME, name, first, place)
+    new = _Definition.of(function)
+    first = _definitions.setdefault((owner, name), new)
+    if not new.may_replace(first):
+        raise ValueError(
+            f"{first} and {new} both have the name {name!r}, so only one of them would run for a key: "
+            f"rename one, or let one call the other if they have the same effect. A new name {CHANGES_KEYS}"
+        )
+    _definitions[owner, name] = new
 
 
-def _definition(function: Any) -> str:
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return _definition(cast(Any, function).func)
-    name = getattr(function, "__qualname__", type(function).__qualname__)
-    code = getattr(function, "__code__", None)
-    return f"{name} at {code.co_filename}:{code.co_firstlineno}" if code else name
+@dataclass(frozen=True, slots=True, eq=False)
+class _Definition:
+    """Where a function is defined. `namespace` and `spec` tell one run of its module from the next."""
+
+    qualname: str
+    code: CodeType | None
+    namespace: object
+    spec: object
+
+    @classmethod
+    def of(cls, function: Any) -> _Definition:
+        function = inspect.unwrap(function)
+        if isinstance(function, functools.partial):
+            return cls.of(cast(Any, function).func)
+        namespace: Any = getattr(function, "__globals__", None)
+        qualname = getattr(function, "__qualname__", type(function).__qualname__)
+        return cls(qualname, getattr(function, "__code__", None), namespace, namespace and namespace.get("__spec__"))
+
+    def may_replace(self, first: _Definition) -> bool:
+        """Whether this is a closure that is decorated again, or the function after its code was loaded again."""
+        if not (self.code and first.code):
+            return self.qualname == first.qualname
+        is_same_file = self.code.co_filename == first.code.co_filename
+        is_same_run = self.namespace is first.namespace and self.spec is first.spec
+        if is_same_file and not self.code.co_filename.startswith("<"):
+            return self.code == first.code or not is_same_run
+        # The cells of a notebook, and the inputs of a prompt, have one namespace.
+        return self.qualname == first.qualname and (is_same_file or is_same_run)
+
+    def __str__(self) -> str:
+        return f"{self.qualname} at {self.code.co_filename}:{self.code.co_firstlineno}" if self.code else self.qualname
 
 
 class KeyedFunction:
@@ -114,19 +142,13 @@ class KeyedFunction:
         compared = self._payload(*call.args, **call.kwargs) if self._payload else passed
         try:
             digest = self._digest(compared)
+            omitted = [*_repeated_fields(compared)]
+            if not self._payload:
+                omitted += [*namesakes.items(), *_typed_digest.hidden_attributes(passed)]
+            omitted_digest = self._digest(omitted).hex() if omitted else None
         except (TypeError, ValueError) as error:
             problem = "has arguments that are not JSON: pass payload=, which returns what to compare"
             raise TypeError(f"{self._name} {problem} ({error}). {_NEW_PAYLOAD}") from error
-        omitted = [*_repeated_fields(compared), *(() if self._payload else namesakes.items())]
-        try:
-            omitted_digest = self._plain_digest(omitted).hex() if omitted else None
-        except (TypeError, ValueError):
-            log.warning(
-                "an argument is not compared: pass payload=, which returns what to compare: name=%r. %s",
-                self._name,
-                _NEW_PAYLOAD,
-            )
-            omitted_digest = None
         is_equivalent = functools.partial(self._is_equivalent, passed) if self._defaults and not self._payload else None
         return key, jobs.CallDigest(digest, omitted_digest, is_equivalent)
 
@@ -168,13 +190,11 @@ class CallResult:
 
     def envelope(self, result: object) -> Envelope:
         """The function has had its effect, so a result of any type completes the key."""
-        if jobs.is_pending(result):
-            problem = f"{self._name} returned a {type(result).__name__} that has not finished: return its result"
-            # The work may be running, even if `release_for` names `TypeError`.
-            raise excluded(TypeError(problem))
+        self._refuse_pending(result, 0)
         for codec, content_type in ((self._codec, "application/json"), (_typed_json, _typed_json.CONTENT_TYPE)):
             with contextlib.suppress(Exception):
                 return Envelope(200, codec.dumps(result).encode(), [("content-type", content_type)])
+        self._refuse_pending(result, _MAX_DEPTH)
         log.error("a result cannot be stored, so retries get none: name=%r type=%s", self._name, type(result).__name__)
         self._unstored = result
         return jobs.UNAVAILABLE
@@ -189,6 +209,16 @@ class CallResult:
             return _typed_json.loads(envelope.body)
         except Exception as error:
             raise NotExecutedError(ReplayUnavailable(envelope.status)) from error
+
+    def _refuse_pending(self, result: Any, depth: int) -> None:
+        kind = result.__class__
+        if jobs.is_pending(result):
+            problem = f"{self._name} returned a {kind.__name__} that has not finished: return its result"
+            # The work may be running, even if `release_for` names `TypeError`.
+            raise excluded(TypeError(problem))
+        if depth and issubclass(kind, dict | list | tuple | set):
+            for member in result.values() if issubclass(kind, dict) else result:
+                self._refuse_pending(member, depth - 1)
 
 
 def _signature(function: Callable[..., object]) -> inspect.Signature:

@@ -12,6 +12,7 @@ import hashlib
 import inspect
 import json
 import sys
+from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
@@ -25,6 +26,24 @@ def digest(value: object) -> bytes:
         return hashlib.sha256(f"typed {json.dumps(_canonical(value))}".encode()).digest()
     except RecursionError:
         raise ValueError("the value contains itself") from None
+
+
+def hidden_attributes(value: Any) -> Iterator[object]:
+    """Yields what subclasses of the types of JSON keep in attributes, such as an amount. No digest of them has that."""
+    kind = value.__class__
+    if value is None or kind in (str, int, float, bool):
+        return
+    if family := family_of(kind):
+        yield from hidden_attributes(_state(family, value))
+        return
+    # The attributes of a form of Django or Werkzeug say how it was parsed.
+    if not hasattr(value, "getlist") and issubclass(kind, str | int | float | list | tuple | dict):
+        state = getattr(value, "__dict__", {}) | {name: getattr(value, name, None) for name in _slots(value.__class__)}
+        if state:
+            yield state
+    if issubclass(kind, dict | list | tuple):
+        for member in [value[name] for name in sorted(value, key=str)] if issubclass(kind, dict) else value:
+            yield from hidden_attributes(member)
 
 
 def _canonical(value: Any) -> object:
@@ -51,6 +70,12 @@ def _canonical(value: Any) -> object:
     if issubclass(kind, getattr(sys.modules.get("pydantic"), "AnyUrl", ())):
         return ["url", str(value)]
     raise TypeError(f"{kind.__name__} cannot be compared")
+
+
+def _slots(kind: type) -> Iterator[str]:
+    for base in kind.__mro__:
+        if "__slots__" in vars(base):
+            yield from (name for name, member in vars(base).items() if inspect.ismemberdescriptor(member))
 
 
 def _state(family: str, value: Any) -> object:

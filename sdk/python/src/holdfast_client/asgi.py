@@ -45,7 +45,7 @@ class IdempotencyMiddleware:
         app: The application.
         client: The client of the store.
         tenant: The tenant, or a function that returns that of the authenticated caller. Default: that of the client.
-        endpoint: The name of the endpoint, or a function that returns it. Default: method and path.
+        endpoint: The name of the endpoint, or a function that returns it. Default, or for `None`: method and path.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class IdempotencyMiddleware:
         client: AsyncClient,
         *,
         tenant: str | Callable[[Scope], str | None] | None = None,
-        endpoint: str | Callable[[Scope], str] | None = None,
+        endpoint: str | Callable[[Scope], str | None] | None = None,
         **options: Unpack[Options],
     ) -> None:
         if not isinstance(client, AsyncClient):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -128,7 +128,9 @@ class IdempotencyMiddleware:
     async def _protect(self, admitted: Admitted, scope: Scope, receive: Receive, caller: Caller) -> None:
         with contextlib.closing(Incoming(admitted, receive)) as incoming:
             await incoming.fill()
-            decision = await incoming.request.reserve(lambda: caller.has_cancelled or incoming.is_caller_gone())
+            decision = await incoming.request.reserve(
+                lambda: caller.is_gone or incoming.is_caller_gone(), incoming.read_rest
+            )
             if isinstance(decision, Envelope):
                 await send_opening(caller.send, Opening(decision, is_complete=True))
             elif isinstance(decision, Marks):
@@ -144,7 +146,14 @@ class IdempotencyMiddleware:
                 await self._execute(decision, scope, incoming, caller)
 
     async def _execute(self, attempt: Attempt, scope: Scope, incoming: Incoming, caller: Caller) -> None:
-        outgoing = Outgoing(attempt, scope, caller, incoming.shows_disconnect)
+        outgoing = Outgoing(
+            attempt,
+            scope,
+            caller,
+            incoming.shows_disconnect,
+            lambda: caller.is_gone or incoming.is_caller_gone(),
+            self.app,
+        )
         with bound(EXECUTION, attempt.execution), bound(STEP, None):
             try:
                 if offered := scope.get("extensions"):
@@ -160,7 +169,7 @@ class IdempotencyMiddleware:
 
         async def send_observed(message: Message) -> None:
             if message["type"] == START:
-                shadow.finish(message["status"])
+                shadow.finish(message["status"], decode(message))
             await send(message)
 
         try:

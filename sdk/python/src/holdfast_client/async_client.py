@@ -84,24 +84,27 @@ class AsyncClient(BaseClient[TaskRuntime]):
         wait: float = 0.0,
         retention: float | None = None,
         work_limit: float = WORK_LIMIT,
+        repeatable: bool = False,
         release_for: ErrorClasses = (),
         lapse_for: ErrorClasses = (),
     ) -> model.Result:
         """Executes an effect once for a key, or returns its stored response.
 
         The lease is extended for up to `work_limit`, and the completion is retried for five minutes. If the effect
-        raises `NotNow`, the key is released. After any other exception the lease expires, and the policy decides.
+        raises `NotNow`, the key is released. After any other exception or a crash, it is held until it is resolved.
 
         Args:
+            repeatable: The effect is safe to repeat: the retry runs as a possible duplicate, and the key is not held.
+                The severity `critical`, or a policy with `on_lapse = "hold"`, overrules it.
             release_for: Exceptions which prove that nothing was executed. They release the key, so the retry has no
                 flag. One that comes from an inner job only ends the lease.
-            lapse_for: Exceptions after which no work continues. They end the lease at once, and the policy decides.
+            lapse_for: Exceptions after which no work continues. They end the lease at once.
 
         Raises:
             NotExecutedError: The key was not granted, and has no stored response.
             GrantExpiredError: The process was paused between the grant and its start. Nothing was executed.
         """
-        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait, repeatable=repeatable)
         work = jobs.with_named_errors(effect, NamedErrors(release_for, lapse_for))
         return await jobs.run(self._store, reservation, work, retention, work_limit)
 
@@ -117,11 +120,12 @@ class AsyncClient(BaseClient[TaskRuntime]):
         wait: float = 0.0,
         retention: float | None = None,
         work_limit: float = WORK_LIMIT,
+        repeatable: bool = False,
         release_for: ErrorClasses = (),
         lapse_for: ErrorClasses = (),
     ) -> model.Decision:
         """`run` for a message of a queue. Returns what to do with the message, also if handler or store fail."""
-        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait, repeatable=repeatable)
         work = jobs.with_named_errors(handler, NamedErrors(release_for, lapse_for))
         return await consumer.consume(self._store, reservation, work, retention, work_limit)
 
@@ -137,7 +141,7 @@ class AsyncClient(BaseClient[TaskRuntime]):
 
         Args:
             name: The first part of every key. Under another name, earlier operations run again.
-                Policies do not see it: they match `endpoint`.
+                A second function with it raises `ValueError`. Policies do not see it: they match `endpoint`.
             key: Gets the arguments by position. Returns the value that identifies the operation, or a tuple of them.
             payload: Gets the arguments, and returns the value that must be the same whenever the key is.
                 Default: the arguments that were passed, except `self` and `cls`.
@@ -148,7 +152,7 @@ class AsyncClient(BaseClient[TaskRuntime]):
             keyed = KeyedFunction(name, function, key, payload)
             if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
                 raise TypeError(f"{name} is no async function: decorate it with a Client")
-            check_name(self._tenant(options.get("tenant")), name, function)
+            check_name(self._key_space(options.get("tenant")), name, function)
 
             @functools.wraps(function)
             async def once(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -176,7 +180,9 @@ class AsyncClient(BaseClient[TaskRuntime]):
     ) -> model.Result:
         """`run` for a saga, whose input is the request. A suspended one has the status `released`."""
         effect = functools.partial(saga.run, input)
-        return await self.run(key, Request.json(input), effect, tenant=tenant, endpoint=endpoint, wait=wait)
+        return await self.run(
+            key, Request.json(input), effect, tenant=tenant, endpoint=endpoint, wait=wait, repeatable=True
+        )
 
     async def reserve(
         self,
@@ -187,9 +193,10 @@ class AsyncClient(BaseClient[TaskRuntime]):
         endpoint: str | None = None,
         lease: float | None = None,
         wait: float = 0.0,
+        repeatable: bool = False,
     ) -> AsyncGrant | Replay | NotGranted:
         """Asks whether a request may be executed. Waits up to `wait` for another attempt that is running."""
-        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait, repeatable=repeatable)
         outcome = (await self._store.reserve(reservation)).outcome
         return AsyncGrant(outcome) if isinstance(outcome, GrantState) else outcome
 

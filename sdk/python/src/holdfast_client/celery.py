@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from urllib.parse import quote
 
 from celery import Task
 from celery.exceptions import Ignore, Reject, Retry
+from kombu import Queue
 from kombu.utils import json
 
 from ._core import jobs
@@ -21,7 +23,7 @@ from ._core.runtime import log
 from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
 from ._http.envelopes import header
 from .client import Client
-from .errors import HoldfastError, NotExecutedError, NotNow
+from .errors import HELD_ADVICE, HoldfastError, NotExecutedError, NotNow
 from .execution import EXECUTION, Execution, bound
 from .model import Decision, Envelope, ReplayUnavailable
 
@@ -44,10 +46,8 @@ _NEW_KEYS = (
     "Under a new name, key or tenant, an earlier message that is delivered again RUNS AGAIN without a flag: "
     "see docs/guides/keys.md#change-the-identity-of-keys"
 )
-_OTHER_ROUTE = (
-    "a task came again in another application or queue, and counts as a duplicate: "
-    f"if both have to run, give each its own name or key: task=%r route=%r first=%r. {_NEW_KEYS}"
-)
+# With quorum queues, Celery puts the 28 bits of a countdown before the routing key. They stay after the delay.
+_DELAY_PREFIX = re.compile(r"^(?:(?:[01]\.){28})+")
 _ATTEMPT: ContextVar[_Attempt | None] = ContextVar("holdfast_task", default=None)
 
 
@@ -62,9 +62,10 @@ def idempotent_task(
     """Returns the base of a task: `@app.task(base=idempotent_task(client, key=lambda order: order["id"]))`.
 
     The arguments are those of `Client.idempotent`, and the name is that of the task. A message that has to wait is
-    published again, and keeps its retries. An exception of the task, except `NotNow`, is left to Celery.
-    The task also has the task class of its application. It fails if another application has executed its key, unless
-    `shared_keys` states that both do the same work.
+    published again, and keeps its retries. After an exception, except `NotNow` and those in `release_for`, the key is
+    held and the task fails without a retry, unless it is `repeatable`.
+    The task also has the task class of its application. It fails if its key was executed in another application or
+    queue, unless `shared_keys` states that both do the same work.
     """
     if not isinstance(client, Client):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TypeError(f"a Celery task needs a Client, and got {type(client).__name__}")
@@ -97,11 +98,20 @@ def idempotent_task(
             return protection.call(task, call if is_needed else task.run, args, kwargs)
 
         def retry(self, *args: Any, **kwargs: Any) -> Any:
+            attempt = _attempt_of(self)
+            if attempt:
+                attempt.check_retry(*args, **kwargs)
             # It returns only with `throw=False`.
             retry = cast(Any, super()).retry(*args, **kwargs)
-            if attempt := _attempt_of(self):
+            if attempt:
                 attempt.retry = retry
             return retry
+
+        def signature_from_request(self, request: Any = None, *args: Any, **kwargs: Any) -> Any:
+            task: Any = self
+            signature = cast(Any, super()).signature_from_request(request, *args, **kwargs)
+            _keep_route(task.app, signature.options, (request or task.request).delivery_info or {})
+            return signature
 
         def replace(self, sig: Any) -> Any:
             try:
@@ -153,6 +163,11 @@ class _Protection:
             return None
         if has_message and decision.action == "later" and decision.reason != "handler_failed":
             _defer(task, decision)
+        # `NotExecutedError` has the advice itself, and whoever calls a task directly can handle its own exception.
+        is_held = decision.action == "dead_letter" and decision.reason in ("handler_failed", "outcome_unknown")
+        if is_held and attempt.execution and not _is_direct(task):
+            failure = f"has raised {decision.error!r}" if decision.error else "has left its outcome unknown"
+            raise HoldfastError(f"the task {failure}, and is not retried. {HELD_ADVICE}") from decision.error
         if decision.reason == "not_now":
             raise decision.error or jobs.spent(NotNow(decision.delay))
         # `NotNow` would tell an enclosing job that nothing was done.
@@ -168,6 +183,7 @@ class _Attempt:
     key: str
     result: CallResult
     route: str | None
+    execution: Execution | None = None
     retry: Any = None
     replacement: Any = None
     signal: Exception | None = None
@@ -175,15 +191,22 @@ class _Attempt:
     is_continued: bool = False
 
     def execute(self, run: Callable[[], object], execution: Execution) -> Envelope:
+        self.execution = execution
         try:
             with bound(_ATTEMPT, self):
                 self.returned = run()
-        except (Retry, Ignore, Reject) as signal:
-            self.signal = signal
-            if isinstance(signal, Retry):
+        except (Retry, Ignore, Reject) as raised:
+            signal: Any = raised
+            successor = self.replacement
+            if isinstance(raised, Retry):
                 # `autoretry_for` has replaced the exception of the task, so `release_for` would never see it.
-                jobs.note_error(execution, cast(Any, signal).exc)
-            if self.replacement is not None and not self._may_have_key(self.replacement):
+                jobs.note_error(execution, signal.exc)
+                # The key would be held, although the task has only gone on under another one.
+                successor = signal.sig if signal.exc is None and jobs.will_be_held(execution) else None
+            elif isinstance(raised, Reject) and signal.requeue and jobs.will_be_held(execution):
+                raise HoldfastError("the task has asked for another delivery") from raised
+            self.signal = raised
+            if successor is not None and not self._may_have_key(successor):
                 return self._with_route(Envelope(200, b"", [(_REPLACED, _position(self.task))]))
         else:
             if not (self.retry and (self.returned is self.retry or self._may_have_key(self.retry.sig))):
@@ -191,6 +214,18 @@ class _Attempt:
         self.is_continued = True
         jobs.expect_retry(execution)
         return jobs.UNAVAILABLE
+
+    def check_retry(
+        self, args: Any = None, kwargs: Any = None, exc: Exception | None = None, *_: Any, **__: Any
+    ) -> None:
+        """Takes the arguments of `Task.retry`. Raises before that publishes a message which a held key would refuse."""
+        execution, request = self.execution, self.task.request
+        if execution is None or not execution.holds:
+            return
+        jobs.note_error(execution, exc)
+        call = {"args": request.args if args is None else args, "kwargs": request.kwargs if kwargs is None else kwargs}
+        if jobs.will_be_held(execution) and self._may_have_key({"task": self.task.name, **call}):
+            raise exc or HoldfastError("the task has asked for a retry")
 
     def _with_route(self, result: Envelope) -> Envelope:
         if self.route is None or result is jobs.UNAVAILABLE:
@@ -222,22 +257,51 @@ def _names(part: object, name: str) -> bool:
 
 def _route(task: Any) -> str:
     delivery: dict[str, object] = task.request.delivery_info or {}
-    return quote(f"{task.app.main}/{delivery.get('routing_key')}")
+    return quote(f"{task.app.main}/{_DELAY_PREFIX.sub('', str(delivery.get('routing_key')))}")
 
 
 def _check_route(task: Any, route: str | None, stored: Envelope) -> None:
-    """Within one application a name is one function, also in a queue of another priority. In two it may not be."""
+    """A message in a second queue may be meant for other workers, which would never do their part."""
     first = header(stored.headers, _ROUTE)
-    if not (route and first) or route == first:
+    if not (route and first):
         return
-    applications = {each.partition("/")[0] for each in (route, first)}
+    (application, _, queue), (first_application, _, first_queue) = route.partition("/"), first.partition("/")
     # The same application has the name `__main__` if it is started as a script.
-    if len(applications - {"__main__"}) > 1:
+    if len({application, first_application} - {"__main__"}) > 1 or queue != _DELAY_PREFIX.sub("", first_queue):
         raise HoldfastError(
             f"the task {task.name} of {route} was not executed, because {first} has executed its key: "
             f"give each its own name, key or tenant, or pass shared_keys=True if both do the same work. {_NEW_KEYS}"
         )
-    log.warning(_OTHER_ROUTE, task.name, route, first)
+
+
+def _keep_route(app: Any, options: dict[str, Any], delivery: dict[str, Any]) -> None:
+    """Corrects the options of a message that is published again, for the delays of quorum queues.
+
+    Celery would add a second prefix to the routing key. And it delays a message by its `queue` alone, which a delivery
+    does not name, so that the message would go to the task's default queue.
+    """
+    delivered: str = delivery.get("routing_key") or ""
+    if not delivered or options.get("routing_key") != delivered:
+        return
+    routing_key = options["routing_key"] = _DELAY_PREFIX.sub("", delivered)
+    is_delayed = routing_key != delivered
+    queues: list[Any] = [*app.amqp.queues.consume_from.values(), *app.amqp.queues.values()]
+    for queue in queues:
+        for route in queue.bindings or [queue]:
+            exchange: Any = route.exchange
+            is_own = bool(exchange) and (is_delayed or exchange.name == delivery.get("exchange"))
+            if is_own and exchange.type == "topic" and _matches(route.routing_key or "", routing_key):
+                # The worker has declared the queue. Declared with this routing key, it would get another binding.
+                options["queue"] = Queue(queue.name, exchange, routing_key, no_declare=True)
+                options["exchange"] = exchange.name
+                return
+
+
+def _matches(pattern: str, routing_key: str) -> bool:
+    """In the pattern of a topic exchange, `*` stands for one word, and `#` for any number."""
+    wildcards = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
+    words = (wildcards.get(word) or re.escape(f".{word}") for word in pattern.split("."))
+    return re.fullmatch("".join(words), f".{routing_key}") is not None
 
 
 def _position(task: Any) -> str:

@@ -85,24 +85,27 @@ class Client(BaseClient[ThreadRuntime]):
         wait: float = 0.0,
         retention: float | None = None,
         work_limit: float = WORK_LIMIT,
+        repeatable: bool = False,
         release_for: ErrorClasses = (),
         lapse_for: ErrorClasses = (),
     ) -> model.Result:
         """Executes an effect once for a key, or returns its stored response.
 
         The lease is extended for up to `work_limit`, and the completion is retried for five minutes. If the effect
-        raises `NotNow`, the key is released. After any other exception the lease expires, and the policy decides.
+        raises `NotNow`, the key is released. After any other exception or a crash, it is held until it is resolved.
 
         Args:
+            repeatable: The effect is safe to repeat: the retry runs as a possible duplicate, and the key is not held.
+                The severity `critical`, or a policy with `on_lapse = "hold"`, overrules it.
             release_for: Exceptions which prove that nothing was executed. They release the key, so the retry has no
                 flag. One that comes from an inner job only ends the lease.
-            lapse_for: Exceptions after which no work continues. They end the lease at once, and the policy decides.
+            lapse_for: Exceptions after which no work continues. They end the lease at once.
 
         Raises:
             NotExecutedError: The key was not granted, and has no stored response.
             GrantExpiredError: The process was paused between the grant and its start. Nothing was executed.
         """
-        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait, repeatable=repeatable)
         work = jobs.with_named_errors(as_async(effect), NamedErrors(release_for, lapse_for))
         return run_blocking(jobs.run(self._store, reservation, work, retention, work_limit))
 
@@ -118,11 +121,12 @@ class Client(BaseClient[ThreadRuntime]):
         wait: float = 0.0,
         retention: float | None = None,
         work_limit: float = WORK_LIMIT,
+        repeatable: bool = False,
         release_for: ErrorClasses = (),
         lapse_for: ErrorClasses = (),
     ) -> model.Decision:
         """`run` for a message of a queue. Returns what to do with the message, also if handler or store fail."""
-        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait, repeatable=repeatable)
         work = jobs.with_named_errors(as_async(handler), NamedErrors(release_for, lapse_for))
         return run_blocking(consumer.consume(self._store, reservation, work, retention, work_limit))
 
@@ -138,7 +142,7 @@ class Client(BaseClient[ThreadRuntime]):
 
         Args:
             name: The first part of every key. Under another name, earlier operations run again.
-                Policies do not see it: they match `endpoint`.
+                A second function with it raises `ValueError`. Policies do not see it: they match `endpoint`.
             key: Gets the arguments by position. Returns the value that identifies the operation, or a tuple of them.
             payload: Gets the arguments, and returns the value that must be the same whenever the key is.
                 Default: the arguments that were passed, except `self` and `cls`.
@@ -149,7 +153,7 @@ class Client(BaseClient[ThreadRuntime]):
             keyed = KeyedFunction(name, function, key, payload)
             if inspect.iscoroutinefunction(function):
                 raise TypeError(f"{name} is an async function: decorate it with an AsyncClient")
-            check_name(self._tenant(options.get("tenant")), name, function)
+            check_name(self._key_space(options.get("tenant")), name, function)
 
             @functools.wraps(function)
             def once(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -177,7 +181,7 @@ class Client(BaseClient[ThreadRuntime]):
     ) -> model.Result:
         """`run` for a saga, whose input is the request. A suspended one has the status `released`."""
         effect = functools.partial(saga.run, input)
-        return self.run(key, Request.json(input), effect, tenant=tenant, endpoint=endpoint, wait=wait)
+        return self.run(key, Request.json(input), effect, tenant=tenant, endpoint=endpoint, wait=wait, repeatable=True)
 
     def reserve(
         self,
@@ -188,9 +192,10 @@ class Client(BaseClient[ThreadRuntime]):
         endpoint: str | None = None,
         lease: float | None = None,
         wait: float = 0.0,
+        repeatable: bool = False,
     ) -> Grant | Replay | NotGranted:
         """Asks whether a request may be executed. Waits up to `wait` for another attempt that is running."""
-        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait, repeatable=repeatable)
         outcome = run_blocking(self._store.reserve(reservation)).outcome
         return Grant(outcome) if isinstance(outcome, GrantState) else outcome
 

@@ -10,11 +10,12 @@ import asyncio
 import atexit
 import contextlib
 import io
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from http.cookies import CookieError
 from typing import Any, cast
 from urllib.parse import quote
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIRequest
@@ -29,7 +30,7 @@ from ._http import problems
 from ._http.admission import Head
 from ._http.attempt import Attempt
 from ._http.blocking import Binding, Input, ResponsePump, head_of, raising, watched
-from ._http.django_asgi import ShieldedView, delay_disconnect, watch_connections
+from ._http.django_asgi import ShieldedView, close_with_connection, delay_disconnect, watch_connections
 from ._http.engine import Admitted, Arrival, Engine
 from ._http.envelopes import Marks, content_length
 from ._http.key_advice import CHANGES_KEYS
@@ -48,6 +49,7 @@ from .model import Envelope, Headers
 __all__ = ["IdempotencyMiddleware", "to_response"]
 
 _ON_EXCEPTION = "holdfast.on_exception"
+_ON_CAUSE = "holdfast.on_cause"
 _OUTER_SESSION = (
     "a replay will lack the cookie of a new session: list the idempotency middleware before SessionMiddleware, "
     "and add set-cookie to the stored headers. The scope cannot be the session's user there. "
@@ -80,6 +82,11 @@ class IdempotencyMiddleware:
         with in_request():
             return self._handle(request)
 
+    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
+        """Django calls it. The response that is made of the exception may have the status of a provider."""
+        if on_cause := request.META.get(_ON_CAUSE):
+            on_cause(exception)
+
     def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
         """Waits for executions in flight and their reports. It is called when the interpreter exits."""
         return run_blocking(self._engine.shared.settle(timeout))
@@ -106,8 +113,11 @@ class IdempotencyMiddleware:
                 body.upload = protected.upload
             else:
                 _fill_from_form(request, protected)
-            decision = run_blocking(protected.reserve(is_caller_gone=lambda: not delay_disconnect(request)))
+            decision = run_blocking(protected.reserve(lambda: not delay_disconnect(request), body and body.read_rest))
             if isinstance(decision, Attempt):
+                if body and decision.is_partial and "_body" in vars(request):
+                    # The view gets the body that Django has kept, so its reads would not reach the digest.
+                    run_blocking(body.read_rest(decision.work_time_left()))
                 return self._execute(decision, request)
             if isinstance(decision, Marks):
                 response = self._get_response(request)
@@ -129,7 +139,7 @@ class IdempotencyMiddleware:
         self, attempt: Attempt, request: HttpRequest, view: Callable[[HttpRequest], HttpResponseBase]
     ) -> HttpResponseBase:
         recorder = Recorder(attempt)
-        request.META[_ON_EXCEPTION] = recorder.note_exception
+        request.META[_ON_EXCEPTION], request.META[_ON_CAUSE] = recorder.note_exception, attempt.note_cause
         with contextlib.ExitStack() as cleanup, bound(EXECUTION, attempt.execution), bound(STEP, None):
             cleanup.callback(lambda: run_blocking(recorder.close()))
             outer_session = getattr(request, "session", None)
@@ -138,23 +148,26 @@ class IdempotencyMiddleware:
             if _needs_new_cookie(outer_session, request):
                 self._engine.shared.warn_once(_OUTER_SESSION, attempt.endpoint.name)
             open_aliases = [c.alias for c in connections.all(initialized_only=True) if c.in_atomic_block]
-            if open_aliases and _is_stored(attempt, response):
+            recorder.awaits_commit = bool(open_aliases) and _is_stored(attempt, response)
+            if isinstance(response, StreamingHttpResponse):
+                if recorder.awaits_commit:
+                    _after_commit(open_aliases, lambda: setattr(recorder, "awaits_commit", False))
+                return _record_stream(attempt, recorder, response, cleanup)
+            if recorder.awaits_commit:
                 cleanup.pop_all()
                 return _record_on_commit(attempt, recorder, response, open_aliases)
-            if isinstance(response, StreamingHttpResponse) and not getattr(response, "is_async", False):
-                return _record_stream(attempt, recorder, response, cleanup)
             return _send(_record(recorder, response.status_code, _lines(response), _content(response)), response)
 
     def _observe(self, admitted: Admitted, request: HttpRequest) -> HttpResponseBase:
-        shadow, status = Shadow(admitted), None
+        shadow = Shadow(admitted)
         request.META[_ON_EXCEPTION] = lambda: shadow.finish(None)
         try:
             _replace_body(request, admitted.head, shadow.receive)
             response = self._get_response(request)
-            status = response.status_code
+            shadow.finish(response.status_code, list(response.items()))
             return response
         finally:
-            shadow.finish(status)
+            shadow.finish(None)
 
 
 def to_response(envelope: Envelope) -> HttpResponse:
@@ -168,7 +181,7 @@ def to_response(envelope: Envelope) -> HttpResponse:
 
 
 def _on_exception(request: HttpRequest | None = None, **_: object) -> None:
-    """Django turns an unhandled exception into a 500. Its outcome is unknown, so the key lapses."""
+    """Django turns an unhandled exception into a 500."""
     if request and (on_exception := request.META.get(_ON_EXCEPTION)):
         on_exception()
 
@@ -256,13 +269,15 @@ def _is_stored(attempt: Attempt, response: HttpResponseBase) -> bool:
     headers = _lines(response)
     if attempt.begin_response(response.status_code, headers):
         attempt.judge_call(headers, _content(response))
-    return attempt.disposition(response.status_code) == "stored"
+    return attempt.ending(response.status_code) == "stored"
 
 
 def _record(recorder: Recorder, status: int, headers: Headers, content: bytes | None) -> Opening:
-    """Records a response that is in memory, or the outcome of a stream that cannot be buffered."""
+    """Records a response that is in memory. Of one without `content`, only the outcome is stored."""
     opening = run_blocking(recorder.start(status, headers))
-    ending = run_blocking(recorder.interrupt() if content is None else recorder.write(content, is_last=True))
+    if content is None:
+        opening = opening or run_blocking(recorder.interrupt())
+    ending = run_blocking(recorder.write(content or b"", is_last=True))
     opening = opening or ending
     assert opening is not None
     return opening
@@ -271,18 +286,51 @@ def _record(recorder: Recorder, status: int, headers: Headers, content: bytes | 
 def _record_stream(
     attempt: Attempt, recorder: Recorder, response: StreamingHttpResponse, cleanup: contextlib.ExitStack
 ) -> HttpResponseBase:
-    stream, headers = cast(Any, response), _lines(response)
-    pump = ResponsePump(recorder, iter(stream.streaming_content), Binding(attempt.execution))
-    try:
-        pump.begin()
-    except Exception as error:
-        stream.streaming_content = raising(error)
-        return _with_headers(response, attempt.marks.apply(headers, "unknown"))
-    opening = pump.open(response.status_code, headers, may_block=True)
-    stream.streaming_content = pump.body(opening)
+    stream, status, headers = cast(Any, response), response.status_code, _lines(response)
+    if getattr(response, "is_async", False):
+        opening = _open_unbuffered(recorder, status, headers)
+        stream.streaming_content = _async_body(attempt, recorder, stream.streaming_content)
+    else:
+        pump = ResponsePump(recorder, iter(stream.streaming_content), Binding(attempt.execution))
+        if recorder.awaits_commit:
+            opening = _open_unbuffered(recorder, status, headers)
+        else:
+            try:
+                pump.begin()
+            except Exception as error:
+                attempt.break_off()
+                stream.streaming_content = raising(error)
+                return _with_headers(response, attempt.marks.apply(headers, "unknown"))
+            opening = pump.open(status, headers, may_block=True)
+        stream.streaming_content = pump.body(opening)
+    close = cleanup.pop_all().close
     # First, because the others may work for long.
-    vars(response)["_resource_closers"].insert(0, cleanup.pop_all().close)
+    vars(response)["_resource_closers"].insert(0, close)
+    close_with_connection(close)
     return _send(opening, response)
+
+
+def _open_unbuffered(recorder: Recorder, status: int, headers: Headers) -> Opening:
+    opening = run_blocking(recorder.start(status, headers)) or run_blocking(recorder.interrupt())
+    assert opening is not None
+    return opening
+
+
+async def _async_body(attempt: Attempt, recorder: Recorder, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    while True:
+        try:
+            with bound(EXECUTION, attempt.execution):
+                chunk = await anext(chunks, None)
+        except Exception:
+            recorder.note_exception()
+            await sync_to_async(lambda: run_blocking(recorder.close()))()
+            raise
+        if chunk is None:
+            break
+        # Only the end of a body makes a call to the store, which must not block the event loop.
+        run_blocking(recorder.write(chunk, is_last=False))
+        yield chunk
+    await sync_to_async(lambda: run_blocking(recorder.write(b"", is_last=True)))()
 
 
 def _record_on_commit(
@@ -292,17 +340,22 @@ def _record_on_commit(
     status, headers, content = response.status_code, _lines(response), _content(response)
     attempt.stop_extending()
 
-    def on_commit() -> None:
-        if aliases:
-            transaction.on_commit(on_commit, using=aliases.pop())
-            return
+    def record() -> None:
+        recorder.awaits_commit = False
         try:
             _record(recorder, status, headers, content)
         finally:
             run_blocking(recorder.close())
 
-    on_commit()
+    _after_commit(aliases, record)
     return _with_headers(response, attempt.marks.apply(headers, "unrecorded"))
+
+
+def _after_commit(aliases: list[str], action: Callable[[], None]) -> None:
+    if aliases:
+        transaction.on_commit(lambda: _after_commit(aliases[:-1], action), using=aliases[-1])
+    else:
+        action()
 
 
 def _send(opening: Opening, response: HttpResponseBase) -> HttpResponseBase:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
-from .model import InProgress, NotGranted, ReplayUnavailable
+from .model import InProgress, NotGranted, OutcomeUnknown, ReplayUnavailable
 
 __all__ = ["GrantExpiredError", "HoldfastError", "NotExecutedError", "NotNow", "Refused", "StoreError"]
+
+HELD_ADVICE = (
+    "The work may have happened, so its key is held until it is resolved (holdfast ctl key resolve). "
+    "To let such work run again: if an attempt did nothing, say so with NotNow or release_for=; "
+    "if the work is safe to repeat, pass repeatable=True"
+)
 
 
 class HoldfastError(Exception):
@@ -55,7 +61,7 @@ class NotExecutedError(HoldfastError):
         text = f"the effect was not executed by this call: {self.outcome}"
         if isinstance(self.outcome, InProgress):
             return f"{text}: retry later, or set wait= to the seconds that a call may wait for the running attempt"
-        return text
+        return f"{text}. {HELD_ADVICE}" if isinstance(self.outcome, OutcomeUnknown) else text
 
 
 class NotNow(Exception):

@@ -77,12 +77,33 @@ class Step:
 
 
 @dataclass(slots=True)
+class Effects:
+    """What the helpers of this package have seen an execution do.
+
+    Attributes:
+        received: The statuses with which other services have answered it.
+        calls: Whether the call with each default key is in flight or has succeeded.
+        has_receipt: `transact` has returned, so the receipt can decide the key after a failure.
+    """
+
+    received: set[int] = field(default_factory=set[int])
+    calls: dict[str, bool] = field(default_factory=dict[str, bool])
+    has_receipt: bool = False
+
+
+def effects_of(execution: Execution) -> Effects:
+    return execution._effects  # pyright: ignore[reportPrivateUsage]
+
+
+@dataclass(slots=True)
 class _StepScope:
     """Tasks that are created in a step keep it after its block, so that their keys do not depend on timing."""
 
     step: Step
     execution: Execution | None
     is_in_block: bool = True
+    calls: dict[str, bool] = field(default_factory=dict[str, bool])
+    """As in `Effects`, for the calls of this block."""
 
     def is_running(self) -> bool:
         return self.is_in_block or (self.execution is not None and not self.execution.is_finished)
@@ -106,6 +127,7 @@ class GrantFacts:
         fencing: For the target of the effect, which refuses a token below one that it has seen for the key.
         attempt: The number of this attempt, from 1.
         possible_duplicate: An earlier attempt may have been executed: look for its effect first.
+        holds: If this attempt ends without an outcome, the key is held: no retry runs until it is resolved.
         previous_checkpoint: The last checkpoint of earlier attempts.
         lease: The whole lease, in seconds.
     """
@@ -118,6 +140,7 @@ class GrantFacts:
         self.fencing = state.granted.fencing
         self.attempt = state.granted.attempt
         self.possible_duplicate = state.granted.possible_duplicate
+        self.holds = state.granted.holds
         self.previous_checkpoint = state.granted.checkpoint
         self.lease = state.granted.lease
 
@@ -145,6 +168,7 @@ class Execution(GrantFacts):
     def __init__(self, state: GrantState, tracing: Mapping[str, str]) -> None:
         super().__init__(state)
         self._tracing = tracing
+        self._effects = Effects()
         self._bridge = state.runtime.bridge()
         self.disposition: Disposition | None = None
         self.grace = 0.0

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection, Generator, Iterator
 from functools import partial
+from typing import Any
 
 import httpx
 
 from ._core.retry import RetryPolicy
 from ._http.outgoing import Operation, Outgoing
+from ._http.unanswered import Sent
 from ._io.clock import now
 
 __all__ = ["AsyncIdempotentTransport", "IdempotentTransport"]
@@ -42,14 +45,13 @@ class IdempotentTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         operation = _begin(self._outgoing, request)
-        if operation is None:
-            return self._transport.handle_request(request)
-        with operation.watch(partial(_describe, request)):
+        with operation.watch():
             while True:
                 try:
                     response = self._transport.handle_request(request)
                     pause = operation.after_response(response.status_code, response.headers, time.time())
                     if pause is None:
+                        response.stream = _Body(response.stream, operation)
                         return response
                     response.close()
                 except _TEMPORARY as error:
@@ -76,14 +78,13 @@ class AsyncIdempotentTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         operation = _begin(self._outgoing, request)
-        if operation is None:
-            return await self._transport.handle_async_request(request)
-        with operation.watch(partial(_describe, request)):
+        with operation.watch():
             while True:
                 try:
                     response = await self._transport.handle_async_request(request)
                     pause = operation.after_response(response.status_code, response.headers, time.time())
                     if pause is None:
+                        response.stream = _Body(response.stream, operation)
                         return response
                     await response.aclose()
                 except _TEMPORARY as error:
@@ -94,14 +95,46 @@ class AsyncIdempotentTransport(httpx.AsyncBaseTransport):
         await self._transport.aclose()
 
 
-def _begin(outgoing: Outgoing, request: httpx.Request) -> Operation | None:
+class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
+    """The client reads a body after the transport has returned, and its caller takes a failure for that of the call."""
+
+    def __init__(self, stream: Any, operation: Operation) -> None:
+        self._stream = stream
+        self._operation = operation
+
+    def __iter__(self) -> Iterator[bytes]:
+        with self._watch():
+            yield from self._stream
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        with self._watch():
+            async for chunk in self._stream:
+                yield chunk
+
+    def close(self) -> None:
+        self._stream.close()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+    @contextlib.contextmanager
+    def _watch(self) -> Generator[None]:
+        try:
+            yield
+        except (Exception, asyncio.CancelledError):
+            self._operation.fail()
+            raise
+
+
+def _begin(outgoing: Outgoing, request: httpx.Request) -> Operation:
     """The key stays in the request, so that redirects and the caller's own resends have it too."""
     url = request.url
     path = url.raw_path.partition(b"?")[0].decode("ascii")
-    operation = outgoing.begin(request.method, f"{url.scheme}://{url.netloc.decode('ascii')}", path, request.headers)
-    return operation if isinstance(request.stream, httpx.ByteStream) else None
+    describe = partial(_describe, request) if isinstance(request.stream, httpx.ByteStream) else None
+    origin = f"{url.scheme}://{url.netloc.decode('ascii')}"
+    return outgoing.begin(request.method, origin, path, request.headers, describe)
 
 
-def _describe(request: httpx.Request) -> tuple[str, str, bytes]:
+def _describe(request: httpx.Request) -> Sent:
     # The request of a redirect has no `content` until it is read.
-    return request.method, str(request.url), request.read()
+    return Sent(request.method, str(request.url), request.headers.multi_items(), request.read())

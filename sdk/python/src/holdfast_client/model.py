@@ -136,6 +136,11 @@ class Mismatch:
 
 
 @dataclass(frozen=True, slots=True)
+class OtherCaller(Mismatch):
+    """The key belongs to other credentials or another host name. Only middleware gets this outcome."""
+
+
+@dataclass(frozen=True, slots=True)
 class InProgress:
     """Another attempt is running."""
 
@@ -144,7 +149,7 @@ class InProgress:
 
 @dataclass(frozen=True, slots=True)
 class OutcomeUnknown:
-    """The lease of an attempt expired, and the policy holds the key: reconcile, then claim it."""
+    """An attempt has ended without an outcome, so the key is held: reconcile, then claim it."""
 
     attempt: int
     checkpoint: Checkpoint | None
@@ -321,6 +326,8 @@ class Contract:
     """If method and path of a request begin with one of these, their policy may hold the key."""
     client_header: str = ""
     """The request header that names the client and its version, in lower case. Empty: `User-Agent`."""
+    hold_by_default: bool = False
+    """`on_lapse` is `hold` only because nothing else was chosen, so `repeatable` applies."""
 
 
 @dataclass(frozen=True, slots=True)

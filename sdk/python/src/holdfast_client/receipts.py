@@ -28,7 +28,7 @@ from ._receipts.ownership import MARK_BORROWED, RECLAIM, Ownership
 from ._saga.attempt import as_async
 from .client import Client, Grant
 from .errors import HoldfastError, NotExecutedError, StoreError
-from .execution import Execution
+from .execution import Execution, effects_of
 from .model import Envelope, Limited
 
 if TYPE_CHECKING:
@@ -44,7 +44,10 @@ _ENDED = (
     "the work ended its transaction or set application_name, so it may have written without a receipt: "
     "leave both to transact, and resolve the key as docs/guides/receipts.md says"
 )
-_SECOND = "a second transaction of a request or job gets the receipt of the first, and its work is not called"
+_SECOND = (
+    "transact was called a second time, and its work was not: a key has one receipt, "
+    "so put all writes of a request or job into one transact, or run the second as a job with a key of its own"
+)
 _RECLAIMED = (
     "a transaction in a thread pool loses its receipt to this one, and a failure between them can complete the key "
     "without this one: use transact for only one of them. A retry repeats the other, so move its writes into that one"
@@ -81,6 +84,7 @@ def transact(connection: object, execution: Execution | None, work: Callable[[],
 
     Raises:
         FencedError: This attempt is outdated.
+        RuntimeError: An earlier call of this attempt has returned, and was not rolled back. The work was not called.
     """
     if execution:
         _claim(execution)
@@ -309,7 +313,7 @@ async def _as_owner(session: _Session, execution: Execution, work: Callable[[], 
     response = await _with_receipt(session, execution, work, borrows=False)
     ownership.responses += 1
     if ownership.responses > 1 and not session.has_worked:
-        warn_with_stack(_SECOND)
+        raise RuntimeError(_SECOND)
     return response
 
 
@@ -373,6 +377,7 @@ async def _with_receipt(
             if isinstance(error, Exception) and error.args != (_ENDED,):
                 raise RuntimeError(_ENDED) from error
         raise
+    effects_of(execution).has_receipt = True
     _store_after_commit(session.database, execution)
     return response
 

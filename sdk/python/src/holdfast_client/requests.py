@@ -10,10 +10,12 @@ from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import BaseAdapter, HTTPAdapter
+from requests.exceptions import ChunkedEncodingError
 from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 
 from ._core.retry import RetryPolicy
 from ._http.outgoing import Outgoing
+from ._http.unanswered import Sent
 from ._io.clock import now
 
 __all__ = ["IdempotentAdapter"]
@@ -40,18 +42,21 @@ class IdempotentAdapter(BaseAdapter):
     def send(self, request: requests.PreparedRequest, *args: Any, **kwargs: Any) -> requests.Response:
         url = urlsplit(request.url or "")
         origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
-        operation = self._outgoing.begin(request.method or "", origin, url.path, cast(Any, request.headers))
-        if operation is None or not isinstance(request.body, bytes | str | None):
-            return self._adapter.send(request, *args, **kwargs)
-        with operation.watch(partial(_describe, request)):
+        describe = partial(_describe, request) if isinstance(request.body, bytes | str | None) else None
+        operation = self._outgoing.begin(request.method or "", origin, url.path, cast(Any, request.headers), describe)
+        is_stream = kwargs.get("stream", args[0] if args else False)
+        with operation.watch():
             while True:
                 try:
                     response = self._adapter.send(request, *args, **kwargs)
                     pause = operation.after_response(response.status_code, response.headers, time.time())
                     if pause is None:
+                        if operation.may_resend and not is_stream:
+                            # The session would read it later, and its caller take a failure for that of the call.
+                            _ = response.content
                         return response
                     response.close()
-                except (requests.ConnectionError, requests.Timeout) as error:
+                except (requests.ConnectionError, requests.Timeout, ChunkedEncodingError) as error:
                     pause = operation.after_error(error, is_unsent=_is_unsent(error))
                 time.sleep(pause)
 
@@ -59,8 +64,15 @@ class IdempotentAdapter(BaseAdapter):
         self._adapter.close()
 
 
-def _describe(request: requests.PreparedRequest) -> tuple[str, str, bytes | str]:
-    return request.method or "", request.url or "", request.body if isinstance(request.body, bytes | str) else b""
+def _describe(request: requests.PreparedRequest) -> Sent:
+    body = request.body if isinstance(request.body, bytes | str) else b""
+    headers = [(name.lower(), str(value)) for name, value in request.headers.items()]
+    return Sent(
+        request.method or "",
+        request.url or "",
+        headers,
+        body.encode(errors="replace") if isinstance(body, str) else body,
+    )
 
 
 def _is_unsent(error: requests.RequestException) -> bool:

@@ -35,10 +35,11 @@ if TYPE_CHECKING:
 __all__ = ["IdempotencyMiddleware", "report_exception"]
 
 _ON_EXCEPTION = "holdfast.on_exception"
+ON_CAUSE = "holdfast.on_cause"
 
 
 def report_exception(environ: WSGIEnvironment) -> None:
-    """For frameworks that turn an unhandled exception into a 500: its outcome is unknown, so the key lapses."""
+    """For frameworks that turn an unhandled exception into a 500. Call it while the exception is handled."""
     if on_exception := environ.get(_ON_EXCEPTION):
         on_exception()
 
@@ -50,7 +51,7 @@ class IdempotencyMiddleware:
         app: The application.
         client: The client of the store.
         tenant: The tenant, or a function that returns that of the authenticated caller. Default: that of the client.
-        endpoint: The name of the endpoint, or a function that returns it. Default: method and path.
+        endpoint: The name of the endpoint, or a function that returns it. Default, or for `None`: method and path.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class IdempotencyMiddleware:
         client: Client,
         *,
         tenant: str | Callable[[WSGIEnvironment], str | None] | None = None,
-        endpoint: str | Callable[[WSGIEnvironment], str] | None = None,
+        endpoint: str | Callable[[WSGIEnvironment], str | None] | None = None,
         **options: Unpack[Options],
     ) -> None:
         if not isinstance(client, Client):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -100,9 +101,10 @@ class IdempotencyMiddleware:
     ) -> Iterable[bytes]:
         request = ProtectedRequest(admitted, on_evict=lambda: None)
         cleanup.callback(request.close)
-        _fill(request, admitted.head, environ).upload = request.upload
+        body = _fill(request, admitted.head, environ)
+        body.upload = request.upload
         # WSGI has no way to see that a caller is gone.
-        decision = run_blocking(request.reserve(is_caller_gone=lambda: False))
+        decision = run_blocking(request.reserve(lambda: False, body.read_rest))
         if isinstance(decision, Attempt):
             return self._execute(decision, environ, start, cleanup)
         if isinstance(decision, Marks):
@@ -119,7 +121,7 @@ class IdempotencyMiddleware:
     ) -> Iterable[bytes]:
         recorder, held, binding = Recorder(attempt), _HeldResponse(), Binding(attempt.execution)
         cleanup.callback(lambda: run_blocking(recorder.close()))
-        environ[_ON_EXCEPTION] = recorder.note_exception
+        environ[_ON_EXCEPTION], environ[ON_CAUSE] = recorder.note_exception, attempt.note_cause
         try:
             result = binding.run(self.app, environ, held.start)
         except Exception:
@@ -134,6 +136,7 @@ class IdempotencyMiddleware:
             pump.begin()
         except Exception as error:
             if held.status:
+                attempt.break_off()
                 start(held.status, list(attempt.marks.apply(held.headers, "unknown")))
             return raising(error)
         if not held.status:
@@ -157,7 +160,7 @@ class IdempotencyMiddleware:
         )
 
         def start_observed(status: str, headers: list[tuple[str, str]], exc_info: Any = None, /) -> Any:
-            shadow.finish(int(status[:3]))
+            shadow.finish(int(status[:3]), headers)
             return start(status, headers, exc_info)
 
         return _closed_by(cleanup, self.app(environ, start_observed))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .._http.envelopes import Unavailable, encode_outcome
+from .._http.envelopes import Unavailable, as_outcome
 from ..errors import StoreError
 from ..model import Envelope, Replay
 from .grant import GrantState, KeepAlive
@@ -14,7 +14,7 @@ _RETRY_LIMIT = 300.0
 _PAUSE = 0.25
 # While the retry budget is used up, so that many pending outcomes do not overload a failing store.
 _LONG_PAUSE = 5.0
-_ENVELOPE_REFUSALS = ("envelope-too-large", "envelope-invalid", "body-too-large")
+ENVELOPE_REFUSALS = ("envelope-too-large", "envelope-invalid", "body-too-large")
 
 
 @dataclass(slots=True)
@@ -64,11 +64,11 @@ class Completion:
             completed = await self._grant.complete(self._envelope, self._retention, deadline)
         except StoreError as error:
             self._overload_pause = error.retry_after if error.code == "overloaded" else None
-            if error.code not in _ENVELOPE_REFUSALS or self._unavailable:
+            if error.code not in ENVELOPE_REFUSALS or self._unavailable:
                 raise
             # The limits of a node may be lower than those of the rules. The outcome alone always fits.
             self._unavailable = "size-exceeded"
-            self._envelope = encode_outcome(self._envelope.status, self._unavailable, None)
+            self._envelope = as_outcome(self._envelope)
             return await self.try_once(deadline)
         self._keep_alive.stop()
         if completed.recorded != "late":

@@ -13,7 +13,7 @@ from .store import Reservation, Store
 
 # So that no message spins between a queue and its consumer.
 _MIN_DELAY = 1.0
-# For what only an operator or a worker changes.
+# For what only an operator changes.
 _OPERATOR_DELAY = 30.0
 # Every delivery of the message gets them. The store's `key-invalid` for a valid key shows a cluster that is too old.
 _MESSAGE_ERRORS = ("body-too-large", "request-not-comparable")
@@ -33,13 +33,21 @@ async def consume(
         _check_size(reservation.request)
         result = await jobs.run(store, reservation, effect, retention, work_limit)
     except NotNow as error:
-        return _later("not_now" if begun[0].disposition == "released" else "outcome_unknown", error.retry_after, error)
+        reason = "not_now" if begun[0].disposition == "released" else "outcome_unknown"
+        return _unfinished(begun[0], reason, error.retry_after, error)
     except Exception as error:
         # What a handler raises says nothing about its own key, not even the error of a job within it.
-        return _later("handler_failed", _MIN_DELAY, error) if begun else _before_handler(error)
+        return _unfinished(begun[0], "handler_failed", _MIN_DELAY, error) if begun else _before_handler(error)
     if result.status == "released" or result.status == "unknown":
-        return Decision("later", "not_now" if result.status == "released" else "outcome_unknown", _MIN_DELAY)
+        return _unfinished(begun[0], "not_now" if result.status == "released" else "outcome_unknown", _MIN_DELAY, None)
     return Decision("acknowledge", result.status, envelope=result.envelope, error=result.error)
+
+
+def _unfinished(execution: Execution, reason: Reason, delay: float, error: Exception | None) -> Decision:
+    """No delivery runs while a key is held, so its message would only block the queue."""
+    return (
+        Decision("dead_letter", reason, error=error) if jobs.will_be_held(execution) else _later(reason, delay, error)
+    )
 
 
 def _check_size(request: model.Request | model.Digest) -> None:
@@ -72,13 +80,15 @@ def _not_executed(error: NotExecutedError) -> Decision:
             return _later("in_progress", retry_after, error)
         case model.InDoubt(retry_after):
             return _later("in_doubt", retry_after, error)
+        case model.Limited(limit="attempts"):
+            return Decision("dead_letter", "limited", error=error)
         case model.Limited(retry_after=retry_after):
             return _later("limited", retry_after, error)
         case model.Superseded():
             return _later("superseded", _MIN_DELAY, error)
         case model.OutcomeUnknown():
-            return _later("outcome_unknown", _OPERATOR_DELAY, error)
+            return Decision("dead_letter", "outcome_unknown", error=error)
 
 
-def _later(reason: Reason, delay: float, error: Exception) -> Decision:
+def _later(reason: Reason, delay: float, error: Exception | None) -> Decision:
     return Decision("later", reason, max(delay, _MIN_DELAY), error=error)

@@ -50,16 +50,16 @@ class Gate:
         self._body, self._is_overloaded = trail.body, is_overloaded
         self._since = trail.began_at if is_overloaded else trail.failing_since
 
-    async def judge(self, key: str, *, needs_no_record: bool = False) -> Reserved | Verdict:
-        """Returns a replay or a mismatch if a node has one. With `needs_no_record`, a released key counts as in use."""
+    async def judge(self) -> Reserved | Verdict:
+        """Returns a replay or a mismatch if a node has one."""
         view, is_only_busy = self._view, self._is_overloaded
         if self._body is None or view.has_peek is False:
             return Verdict.NO_PEEK
         # It goes first, because the new calls may all hang. In an overload it waits among them.
-        peek = Call("/v1/peek", {**self._body, "key": key}, (self._body["tenant"], key), is_of_grant=True)
+        peek = Call("/v1/peek", self._body, (self._body["tenant"], self._body["key"]), is_of_grant=True)
         if view.has_peek and (heard := view.heard_since(self._since)):
             first = replace(peek, is_of_grant=False, is_new_request=True) if is_only_busy else peek
-            word = await self._ask(first, needs_no_record, heard[0])
+            word = await self._ask(first, heard[0])
             if result := decisive(word) or (word is Verdict.NO_PEEK and word):
                 return result
             # A leader that cannot commit also refuses Reserves as `overloaded`, because they pile up.
@@ -67,7 +67,7 @@ class Gate:
                 is_only_busy = False
         # The handshakes of a look would add to an overload.
         if not is_only_busy:
-            ask = partial(self._ask, peek, needs_no_record)
+            ask = partial(self._ask, peek)
             result = await self._examine_all(ask)
             if result is not Verdict.SILENT and result is not Verdict.REFUSED:
                 return result
@@ -78,13 +78,13 @@ class Gate:
         # Without a topology, the store may be the mock of an application's test.
         return Verdict.NO_PEEK if view.has_peek is None else Verdict.CLOSED
 
-    async def _ask(self, peek: Call, needs_no_record: bool, node: Node) -> Word:
+    async def _ask(self, peek: Call, node: Node) -> Word:
         try:
             outcome, reply = await self._caller.send_in_turn(node, peek, wire.peek_outcome)
         except StoreError as error:
             return Verdict.NO_PEEK if lacks_peek(error) else error
         if isinstance(outcome, wire.Unused):
-            return Verdict.CLOSED if needs_no_record and outcome.was_released else outcome
+            return outcome
         return Verdict.CLOSED if outcome == "in_use" else Reserved(outcome, reply.headers.get("holdfast-epoch"), False)
 
     async def _await_word(self, ask: Callable[[Node], Awaitable[Word]]) -> Reserved | Verdict | None:

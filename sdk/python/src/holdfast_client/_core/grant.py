@@ -50,7 +50,8 @@ class GrantState:
     @property
     def stays_flagged(self) -> bool:
         """So many attempts have lapsed that this one is released instead. The next grant is flagged all the same."""
-        return self.granted.possible_duplicate and self.granted.attempt > _MAX_LAPSED_FAILURES
+        granted = self.granted
+        return granted.possible_duplicate and granted.attempt > _MAX_LAPSED_FAILURES and not granted.holds
 
     def remaining(self) -> float:
         return max((self._finish_by if self.is_started else self._start_by) - self.runtime.now(), 0.0)
@@ -77,10 +78,12 @@ class GrantState:
             self._recent.get().keep(call, answer)
         return answer.value
 
-    async def release(self, deadline: float | None = None) -> bool:
+    async def release(self, deadline: float | None = None, refusal: tuple[Envelope, bytes] | None = None) -> bool:
+        """`refusal` is a response, and the caller to whom the store replays it."""
+        fields = {"refusal": wire.encode_envelope(refusal[0]), "caller": refusal[1].hex()} if refusal else {}
         # Even a release that fails may have given the key to another attempt.
         self.is_finished = True
-        is_released, is_in_progress = (await self._call("/v1/release", {}, wire.released, deadline)).value
+        is_released, is_in_progress = (await self._call("/v1/release", fields, wire.released, deadline)).value
         # A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
         # completion the request has run, and a failover may bring its grant back.
         if (is_released or is_in_progress) and self.on_release:

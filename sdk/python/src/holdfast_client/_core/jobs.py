@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
@@ -96,7 +97,16 @@ async def compensate(
 
 def is_pending(result: object) -> bool:
     """Whether a result stands for work that may not have happened yet, so that it must not complete a key."""
-    return isinstance(result, Awaitable | Future | Iterator | AsyncIterator)
+    if isinstance(result, Awaitable | Future | Iterator | AsyncIterator):
+        return True
+    # The function of a context manager, and the body of a framework's streaming response, are generators too.
+    is_manager = isinstance(result, contextlib.ContextDecorator | contextlib.AsyncContextDecorator)
+    return is_manager or _is_streaming_response(result)
+
+
+def will_be_held(execution: Execution) -> bool:
+    """Whether the key is held if the work ends now without a result."""
+    return execution.holds and execution.disposition != "released"
 
 
 def expect_retry(execution: Execution) -> None:
@@ -235,6 +245,14 @@ def _storable(result: object) -> Envelope:
     if is_pending(result):
         raise _not_an_envelope(result)
     return result if isinstance(result, Envelope) else UNAVAILABLE
+
+
+def _is_streaming_response(result: object) -> bool:
+    """Starlette, Django and Werkzeug, in this order."""
+    kind = type(result)
+    if hasattr(kind, "stream_response") or hasattr(kind, "streaming_content"):
+        return True
+    return hasattr(kind, "is_streamed") and getattr(result, "is_streamed", False) is True
 
 
 def _not_an_envelope(result: object) -> TypeError:

@@ -40,6 +40,10 @@ class Reservation:
     client_version: str = ""
     fails_closed: bool = False
     """Nothing is executed if the call fails, so a grant that the call leaves behind can be released."""
+    repeatable: bool = False
+    caller: bytes | None = None
+    """The digest of the credentials and the host name of a request. The key belongs to it, unless it is `shared`."""
+    shared: bool = False
 
 
 @dataclass(slots=True)
@@ -84,6 +88,9 @@ class Store:
             "nonce": os.urandom(_NONCE_BYTES).hex(),
             "client_version": reservation.client_version or self.caller.settings.client_version or None,
             "lease_ms": None if reservation.lease is None else wire.millis(reservation.lease),
+            "repeatable": reservation.repeatable or None,
+            "caller": reservation.caller and reservation.caller.hex(),
+            "shared": reservation.shared or None,
         }
         call = Call(
             "/v1/reserve",
@@ -205,7 +212,8 @@ class Store:
         answer = await self.caller.call(
             call, lambda fields: known[0] if known and not fields else wire.contract(fields)
         )
-        is_local = answer.value.consistency == "local" and answer.value.on_lapse != "hold"
+        is_home = answer.value.on_lapse == "hold" and not answer.value.hold_by_default
+        is_local = answer.value.consistency == "local" and not is_home
         self._local_endpoints.record(tenant, endpoint, is_local=is_local)
         return answer.value, answer.reply.headers.get("etag", call.etag)
 

@@ -42,15 +42,15 @@ class Granted:
     repeated: bool
     endpoint: str | None
     fingerprint: bytes | None
+    holds: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Unused:
-    """A node's replica has nothing to replay. `is_confirmed`: the leader agrees. `was_released`: a record exists."""
+    """A node's replica has nothing to replay. `is_confirmed`: the leader agrees."""
 
     is_confirmed: bool
     is_healthy: bool
-    was_released: bool
 
 
 def millis(seconds: float) -> int:
@@ -127,6 +127,8 @@ def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:
             return _replay(answer)
         case "mismatch":
             return model.Mismatch()
+        case "other_caller":
+            return model.OtherCaller()
         case "in_progress":
             return model.InProgress(answer["retry_after_ms"] / 1000)
         case "outcome_unknown":
@@ -149,10 +151,12 @@ def peek_outcome(answer: Json) -> model.Replay | model.Mismatch | Unused | Liter
             return _replay(answer)
         case "mismatch":
             return model.Mismatch()
+        case "other_caller":
+            return model.OtherCaller()
         case "in_use":
             return "in_use"
         case "unused":
-            return Unused(answer["confirmed"] is True, answer["healthy"] is True, answer["released"] is True)
+            return Unused(answer["confirmed"] is True, answer["healthy"] is True)
         case other:
             raise ValueError(other)
 
@@ -242,6 +246,7 @@ def contract(answer: Json) -> model.Contract:
         fingerprint_headers=frozenset(name.lower() for name in answer["fingerprint_headers"]),
         path_prefixes=tuple(answer.get("path_prefixes", ())),
         client_header=(answer.get("client_header") or "").lower(),
+        hold_by_default=answer.get("hold_by_default") is True,
     )
 
 
@@ -275,6 +280,7 @@ def _granted(answer: Json) -> Granted:
         repeated=bool(answer["repeated"]),
         endpoint=answer.get("endpoint"),
         fingerprint=bytes.fromhex(answer["fingerprint"]) if "fingerprint" in answer else None,
+        holds=answer.get("holds") is True,
     )
 
 

@@ -12,13 +12,12 @@ from typing import TypeAlias
 
 from ..keys import InvalidKeyError, parse_header_value
 from ..model import Headers
-from . import problems
+from . import callers, problems
 from .envelopes import header
 from .problems import Refusal
 from .rules import EffectiveRules, is_never_stored
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-_CREDENTIALS = frozenset({"authorization", "proxy-authorization", "cookie"})
 _FIRST_SENT = "repeatability-first-sent"
 _MAX_AHEAD = 86_400
 _KEY_LINE = re.compile(r'(?:^|,)\s*("(?:[^"\\]|\\.)*"(?=\s*(?:,|$))|[^,]*)')
@@ -50,18 +49,19 @@ def admit(head: Head, rules: EffectiveRules, methods: Collection[str], unix_time
     """Returns the key to protect a request by, why it is refused, or `None` if it passes."""
     if rules.stage == "off":
         return None
-    if head.method not in methods:
-        # Other profiles ignore a key on such a request.
-        has_key = header(head.headers, rules.key_header) is not None
-        return (
-            problems.UNSUPPORTED if rules.profile == "oasis" and has_key and head.method not in SAFE_METHODS else None
-        )
+    if head.method not in methods and not is_keyed_write(head, rules.key_header):
+        return None
     key = read_key(head.headers, rules.key_header)
     if isinstance(key, Refusal):
         return key
     if rules.profile == "oasis" and (refusal := _check_first_sent(head.headers, key, unix_time, rules.window)):
         return refusal
     return key or (None if rules.stage == "optional" else problems.KEY_MISSING)
+
+
+def is_keyed_write(head: Head, key_header: str | None) -> bool:
+    """A caller that sends a key believes that it may retry, whatever the method is."""
+    return head.method not in SAFE_METHODS and any(name == key_header for name, _ in head.headers)
 
 
 def read_key(headers: Headers, name: str) -> FoundKey:
@@ -97,11 +97,11 @@ def product(headers: Headers, client_header: str = "") -> str:
 def described_headers(headers: Headers, selected: Collection[str] | None) -> Headers | None:
     """Returns the headers for the store's fingerprint; `None` if even the selected ones exceed the limits of a node.
 
-    Credentials are sent only if the policy selects them, or may: `selected` is `None` while it is unknown.
+    Secrets are sent only if the policy selects them, or may: `selected` is `None` while it is unknown.
     """
     lines = [line for line in headers if not is_never_stored(line[0])]
     if selected is not None:
-        lines = [line for line in lines if line[0] not in _CREDENTIALS or line[0] in selected]
+        lines = [line for line in lines if callers.kind(line[0]) != "secret" or line[0] in selected]
     if not _fits(lines) and selected is not None:
         lines = [line for line in lines if line[0] in selected or line[0] in ("content-type", "content-encoding")]
     return lines if _fits(lines) else None

@@ -106,11 +106,19 @@ class Incoming(_Reader):
         if message := self._take_buffered():
             return message
         if not self.request.is_whole:
-            message = await self._receive_rest()
-            self.request.is_whole = not message.get("more_body")
-            return message
+            return await self._receive_rest()
         await self.shows_disconnect.wait()
         return await asyncio.shield(self._ask())
+
+    async def read_rest(self, timeout: float) -> None:
+        """Reads the body for its digest, in place of the application."""
+
+        async def read() -> None:
+            while not self.request.is_whole:
+                await self._receive_rest()
+
+        with contextlib.suppress(asyncio.TimeoutError, OSError):
+            await asyncio.wait_for(read(), timeout)
 
     def close(self) -> None:
         self.request.close()
@@ -126,4 +134,7 @@ class Incoming(_Reader):
             upload.is_broken |= not is_poll
             raise
         upload.is_broken = message["type"] != "http.request"
+        self.request.is_whole = not message.get("more_body")
+        if not upload.is_broken:
+            upload.receive(message.get("body", b""), is_last=self.request.is_whole)
         return message

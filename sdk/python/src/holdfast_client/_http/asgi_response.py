@@ -11,12 +11,16 @@ from typing import Any, TypeAlias
 from .._core.runtime import Cancel
 from ..model import Headers
 from .attempt import Attempt
+from .envelopes import content_length
+from .exceptions import is_answer
 from .recorder import RETURN_TIMEOUT, Opening, Recorder
 
 Message: TypeAlias = MutableMapping[str, Any]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 
 START, BODY = "http.response.start", "http.response.body"
+# A router's `app` can lead back to the router.
+_MAX_LAYERS = 64
 
 
 class Caller:
@@ -37,6 +41,10 @@ class Caller:
             self._error = error
             raise
 
+    @property
+    def is_gone(self) -> bool:
+        return self.has_cancelled or self._error is not None
+
     def has_caused(self, error: BaseException) -> bool:
         """Whether an exception of the application only says that the caller is gone."""
         return self._error is not None and self._error in (error, error.__context__)
@@ -45,7 +53,19 @@ class Caller:
 class Outgoing:
     """The application calls `send`, and the adapter always calls `close`."""
 
-    def __init__(self, attempt: Attempt, scope: Message, caller: Caller, opened: asyncio.Event) -> None:
+    def __init__(
+        self,
+        attempt: Attempt,
+        scope: Message,
+        caller: Caller,
+        opened: asyncio.Event,
+        is_caller_gone: Callable[[], bool],
+        app: object,
+    ) -> None:
+        self._is_caller_gone = is_caller_gone
+        self._app = app
+        self._may_be_broken = False
+        """`BaseHTTPMiddleware` ends a body that has broken off as if it were whole, and only then raises."""
         self._attempt = attempt
         self._recorder = Recorder(attempt)
         self._shared = attempt.endpoint.shared
@@ -54,7 +74,7 @@ class Outgoing:
         self._opened = opened
         self._is_complete = False
         self._last: Message | None = None
-        """The end of the body, while it waits for FastAPI's dependencies."""
+        """The end of the body, while it waits for FastAPI's dependencies, or for the exception that may follow it."""
         self._is_in_teardown = False
         self._lock = asyncio.Lock()
         self._cancel_timer: Cancel = lambda: None
@@ -68,12 +88,15 @@ class Outgoing:
                 # The server refuses a second response, and the key stays as the first one left it.
                 await self._caller.send(message)
             elif message["type"] == START:
-                # Starlette answers an exception with 500 while it handles that exception.
-                self._attempt.has_raised = False
-                if message["status"] == 500 and (error := sys.exc_info()[1]) is not None:
-                    self._attempt.note_exception(error)
-                self._last = None
-                await self._open(await self._recorder.start(message["status"], decode(message), is_running=True))
+                # Starlette answers an exception while it handles that exception.
+                error = sys.exc_info()[1]
+                self._attempt.note_cause(error)
+                self._attempt.has_raised = message["status"] == 500 and error is not None and not is_answer(error)
+                self._last, headers = None, decode(message)
+                self._may_be_broken = content_length(headers) is None and _has_base_http_middleware(self._app)
+                await self._open(await self._recorder.start(message["status"], headers, is_running=True))
+            elif self._may_be_broken and not message.get("more_body"):
+                self._last = message
             elif not self._hold_for_dependencies(message):
                 await self._write(message)
         self._interrupt_after(RETURN_TIMEOUT if self._last else self._recorder.idle_timeout)
@@ -86,12 +109,15 @@ class Outgoing:
                 if error and self._last and self._is_in_teardown:
                     self._last = None
                     self._recorder.discard()
-                if isinstance(error, Exception) and not self._caller.has_caused(error):
+                has_failed = error is not None and not self._caller.has_caused(error)
+                if has_failed and isinstance(error, Exception):
                     self._recorder.note_exception()
+                if has_failed and self._last and self._may_be_broken:
+                    await self._open(await self._recorder.end())
                 await self._write_last()
-                await self._open(await self._recorder.end())
+                await self._open(await self._recorder.end(is_caller_gone=self._is_caller_gone() and not has_failed))
         finally:
-            await self._recorder.close()
+            await self._recorder.close(is_caller_gone=False)
 
     def _hold_for_dependencies(self, message: Message) -> bool:
         """FastAPI runs the code after `yield` in dependencies, often a commit, when the response has been sent.
@@ -115,17 +141,21 @@ class Outgoing:
 
     def _interrupt_after(self, timeout: float | None) -> None:
         self._cancel_timer()
-        if timeout is not None and not self._opened.is_set():
+        if timeout is not None and (self._last or not self._opened.is_set()):
             self._cancel_timer = self._shared.runtime.later(timeout, self._interrupt)
 
     async def _interrupt(self) -> None:
         async with self._lock:
-            await self._write_last()
+            with contextlib.suppress(OSError):
+                await self._write_last()
             await self._open(await self._recorder.interrupt())
 
     async def _write_last(self) -> None:
         last, self._last = self._last, None
-        if last:
+        if last and self._may_be_broken and self._opened.is_set() and self._is_caller_gone():
+            # The disconnect may have cancelled the handler.
+            await self._recorder.end()
+        elif last:
             await self._write(last)
 
     async def _write(self, message: Message) -> None:
@@ -157,3 +187,14 @@ def decode(message: Message) -> Headers:
 
 def encode(headers: Headers) -> list[tuple[bytes, bytes]]:
     return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+
+
+def _has_base_http_middleware(app: object) -> bool:
+    """Whether Starlette's `BaseHTTPMiddleware`, which `@app.middleware("http")` uses, is in a chain of middleware."""
+    for _ in range(_MAX_LAYERS):
+        if any(kind.__name__ == "BaseHTTPMiddleware" for kind in type(app).__mro__):
+            return True
+        app = getattr(app, "middleware_stack", None) or getattr(app, "app", None)
+        if app is None:
+            break
+    return False

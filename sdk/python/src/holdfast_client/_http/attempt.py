@@ -5,22 +5,35 @@ from __future__ import annotations
 import hashlib
 from dataclasses import replace
 
-from .._core.completion import Completion, Recorded
+from .._core.completion import ENVELOPE_REFUSALS, Completion, Recorded
 from .._core.grant import GrantState, KeepAlive
 from .._core.runtime import log
 from .._core.store import Reservation
 from ..errors import StoreError
-from ..execution import TRACING_HEADERS, Execution
-from ..model import Disposition, Envelope, Headers, Replay
-from . import cookies, grpc_web, problems, redirects
+from ..execution import TRACING_HEADERS, Execution, effects_of
+from ..model import Envelope, Headers, Replay
+from . import cookies, exceptions, grpc_web, problems, redirects
 from .engine import PASSED, Admitted
-from .envelopes import Marks, Outcome, Unavailable, decode_envelope, encode_response, header, with_length
+from .envelopes import (
+    REQUEST_SHA256,
+    UNKNOWN_MARK,
+    Marks,
+    Outcome,
+    Unavailable,
+    as_outcome,
+    as_unknown,
+    decode_envelope,
+    encode_outcome,
+    encode_response,
+    header,
+    with_advice,
+    with_headers,
+    with_length,
+)
 from .problems import Refusal
-from .rules import REDIRECTS
+from .rules import RECORDED, REDIRECTS, Ending
 from .upload import Upload
 
-# The modules that define an `HTTPException`, and its attribute with the status.
-_STATUS_ATTRIBUTES = {"starlette.exceptions": "status_code", "werkzeug.exceptions": "code"}
 _PAGE_HEADERS = ("x-frame-options", "content-security-policy")
 _UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers"
 
@@ -36,7 +49,7 @@ def replay(stored: Replay, marks: Marks, admitted: Admitted, *, is_partial: bool
         headers = marks.apply((), "replayed", stored.expires_at_unix_ms, response.reason)
         return with_length(Envelope(response.status, b"", headers))
     lines = [*response.headers, *cookies.replayed(admitted, stored.envelope)]
-    headers = marks.apply(lines, "replayed", stored.expires_at_unix_ms)
+    headers = with_advice(marks.apply(lines, "replayed", stored.expires_at_unix_ms), stored.envelope)
     return with_length(Envelope(response.status, response.body, headers))
 
 
@@ -57,8 +70,12 @@ class Attempt:
         self.marks = marks
         self.is_partial = is_partial
         self.has_raised = False
-        """The framework has turned an exception of the application into a response."""
-        self._has_raised_response = False
+        """The application has raised an exception that is no answer. Its framework may turn that into a 500."""
+        self._answer: Envelope | None = None
+        """The response that an exception stands for."""
+        self.has_error_page = False
+        """A 500 is the framework's page for an unhandled exception. It may show a traceback, and is not stored."""
+        self._has_broken_off = False
         tracing = {name: header(admitted.head.headers, name) for name in TRACING_HEADERS}
         self.execution = Execution(grant, {name: value for name, value in tracing.items() if value is not None})
         self._shared = admitted.endpoint.shared
@@ -67,8 +84,9 @@ class Attempt:
         self._reservation = reservation
         self._grant = grant
         self._upload = upload
-        self._ending: grpc_web.Ending | None = None
-        """How the key ends, if the HTTP status does not say it."""
+        self._effects = effects_of(self.execution)
+        self._judged: Ending = "lapses"
+        """The ending of the response, unless an exception or the application decides otherwise."""
         self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit)
         self._shared.running.add(self._keep_alive)
 
@@ -77,7 +95,7 @@ class Attempt:
         rules, headers = self.endpoint.rules, response.headers
         is_page = (header(headers, "content-type") or "").startswith("text/html")
         for name in ("set-cookie", *(_PAGE_HEADERS if is_page else ())):
-            if header(headers, name) and not rules.names_header(name):
+            if header(headers, name) and not (rules.names_header(name) or rules.stores_header(name)):
                 self._shared.warn_once(f"{_UNSTORED}: endpoint=%r header={name}", self.endpoint.name)
         lines = (*encode_response(response, rules).headers, *cookies.stored(self._admitted, headers))
         if grpc_web.is_response(response.status, headers):
@@ -85,42 +103,69 @@ class Attempt:
             lines += tuple(line for line in of_call if not rules.stores_header(line[0]))
         return Envelope(response.status, response.body, lines)
 
+    def encode_failure(self) -> Envelope:
+        """Returns what is stored for an exception."""
+        return self.encode(problems.handler_failed().response(self.endpoint.rules, pages=self._shared.pages))
+
     def work_time_left(self) -> float:
         return max(self._keep_alive.until - self._shared.runtime.now(), 0.0)
 
     def begin_response(self, status: int, headers: Headers) -> bool:
         """Judges the head of a response. Returns whether `judge_call` still needs its whole body."""
+        rules = self.endpoint.rules
         # Stored, the response to a body that broke would be the outcome of the whole one. But the application's own
         # limit on the size refuses that too.
-        self._ending = "failed" if self._upload.is_broken and status != 413 else None
-        if self._ending or not grpc_web.is_response(status, headers):
+        if self._upload.is_broken and status != 413:
+            self._judged = "failed" if rules.regrants and rules.given.on_failure != "lapse" else "lapses"
             return False
-        self.judge_call(headers, None)
-        return self._ending is None and self.execution.disposition is None
+        has_retry_after = header(headers, "retry-after") is not None
+        self._judge(status, has_retry_after=has_retry_after, may_have_run=status in self._effects.received)
+        is_call = grpc_web.is_response(status, headers)
+        return is_call and not self.judge_call(headers, None) and self.execution.disposition is None
 
-    def judge_call(self, headers: Headers, body: bytes | None) -> None:
-        """Lets the status of a gRPC-Web call decide, if it can be read."""
-        if (code := grpc_web.read_status(headers, body)) is not None:
-            rules = self.endpoint.rules
-            self._ending = grpc_web.ending(code, rules.profile, regrants=rules.regrants)
+    def judge_call(self, headers: Headers, body: bytes | None) -> bool:
+        """Lets the status of a gRPC-Web call decide. Returns whether it could be read."""
+        if call := grpc_web.read_status(headers, body):
+            status = grpc_web.HTTP_STATUSES[call.code]
+            self._judge(status, has_retry_after=call.invites_retry, may_have_run=call.may_have_run, is_grpc=True)
+        return call is not None
 
-    def disposition(self, status: int) -> Disposition:
-        if self.has_raised and status >= 500:
-            # After an exception it is unknown what was executed, whatever was decided before it.
+    def ending(self, status: int) -> Ending:
+        chosen = self.execution.disposition
+        if self._has_broken_off:
             return "lapses"
-        rules, ending = self.endpoint.rules, self._ending
-        after_failure = rules.after_failure if rules.regrants else "lapses"
-        judged = after_failure if ending == "failed" else ending or rules.disposition(status)
-        return self.execution.disposition or judged
+        if self.is_exception(status):
+            # After an exception it is unknown what was executed, whatever was decided before it.
+            is_stored = self.endpoint.rules.stores_exceptions and chosen is None and not self._upload.is_broken
+            ending = "stored_failure" if is_stored else "lapses"
+        else:
+            ending = chosen or self._judged
+        # A stored failure would keep the worker for receipts from completing the key with the committed response.
+        return "lapses" if ending == "stored_failure" and self._effects.has_receipt else ending
 
     def has_failed(self, status: int) -> bool:
-        """Whether a response is a failure that is not stored, and the application has not said what was executed."""
-        is_failure = self._ending == "failed" if self._ending else self.endpoint.rules.is_failure(status)
-        return is_failure and self.execution.disposition is None and self.disposition(status) != "stored"
+        """Whether a response that is not stored is a failure, and the application has not said what was executed."""
+        is_released = self.ending(status) == "released"
+        by_setting = self.endpoint.rules.given.on_failure == "release" and status >= 400
+        return self.execution.disposition is None and (by_setting or not is_released)
+
+    def is_exception(self, status: int) -> bool:
+        """Whether a response was made from an exception."""
+        return self.has_raised and status >= 500
 
     def note_exception(self, error: BaseException | None) -> None:
-        self.has_raised = True
-        self._has_raised_response = _is_response(error)
+        """The application has not handled this exception."""
+        self.note_cause(error)
+        self._answer = exceptions.answer_of(error, self._shared.pages)
+        self.has_raised = self.has_error_page = self._answer is None
+
+    def note_cause(self, error: BaseException | None) -> None:
+        """The response may be made from this exception, and so may have the status of another service."""
+        self._effects.received |= exceptions.received_statuses(error)
+
+    def break_off(self) -> None:
+        """The body of the response will not end. The application may do its work while it writes that."""
+        self._has_broken_off = True
 
     def report_late_failure(self) -> None:
         """The application raised after its response was recorded. Retries get it, though a commit may have failed."""
@@ -137,12 +182,18 @@ class Attempt:
         self._grant.is_finished = True
 
     async def die(self) -> None:
-        """The application failed without a response. The key lapses, and the policy decides."""
-        self._grant.is_finished = True
-        self.stop_extending()
-        self.endpoint.report("died")
-        if self.has_raised:
-            await self._end_after_exception()
+        """The application has ended without a response. Its framework or server answers."""
+        if (answer := self._answer) and not self._has_broken_off:
+            self.begin_response(answer.status, answer.headers)
+        status = answer.status if answer else 500
+        ending = self.ending(status) if answer or self.has_raised else "lapses"
+        if ending not in RECORDED:
+            self.endpoint.report("died")
+            await self.give_up_key(ending)
+        elif self.is_partial:
+            await self.record(ending, encode_outcome(status, "size-exceeded", None), (), "size-exceeded")
+        else:
+            await self.record(ending, self.encode(answer) if answer else self.encode_failure(), (), None)
 
     def stop_extending(self) -> None:
         self._keep_alive.stop()
@@ -151,37 +202,47 @@ class Attempt:
     async def leave_unrecorded(self, status: int, headers: Headers) -> Headers:
         """Releases the key or lets it lapse before the caller is answered, so that a retry finds it that way."""
         until = self._shared.runtime.now() + self._shared.record_limit
-        is_released = await self.give_up_key(status)
-        if status in REDIRECTS and self.disposition(status) == "released" and not self.has_failed(status):
+        ending = self.ending(status)
+        is_released = await self.give_up_key(ending)
+        if status in REDIRECTS and ending == "released":
             await redirects.remember(self._admitted, self._reservation, status, headers, until)
         return self.mark_unrecorded(status, headers, is_released=is_released)
 
-    async def give_up_key(self, status: int) -> bool:
+    async def give_up_key(self, ending: Ending) -> bool:
         """Ends the execution without a record. Returns whether a retry is known to run at once."""
-        self._grant.is_finished = True
+        grant, limit = self._grant, self._shared.record_limit
+        grant.is_finished = True
         self.stop_extending()
-        limit = self._shared.record_limit
-        if self.has_raised and status >= 500:
-            await self._end_after_exception()
-            return False
-        if self.disposition(status) != "released":
-            await self._keep_alive.stop_after(self.execution.grace, limit)
-            return False
-        # `on_failure` vouches only for HTTP statuses: not for gRPC-Web, nor for a handler that has read half of a body.
-        may_have_run = self.endpoint.rules.given.on_failure is None or self._ending == "failed"
-        if self.has_failed(status) and may_have_run and not self._grant.stays_flagged:
+        if ending == "released" or (ending == "failed" and grant.stays_flagged):
+            return await grant.try_release(limit)
+        if ending == "failed":
             # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
-            return await self._keep_alive.lapse_now(limit)
-        return await self._grant.try_release(limit)
+            return await self._keep_alive.lapse_now(limit) and not grant.granted.holds
+        # An exception stops no other task or thread, so the lease runs out.
+        await self._keep_alive.stop_after(self.execution.grace, limit)
+        return False
 
     def mark_unrecorded(self, status: int, headers: Headers, *, is_released: bool) -> Headers:
         """Reports the verdict of a response that is not stored, and returns its headers for the caller."""
         result = "released" if is_released else "unknown"
-        self.endpoint.report("died" if self.has_raised and status >= 500 else result)
+        self.endpoint.report("died" if self.is_exception(status) else result)
         return self.marks.apply(headers, result)
 
-    async def record(self, stored: Envelope, headers: Headers, unavailable: Unavailable | None) -> Headers | Envelope:
+    def mark_passing(self, ending: Ending, headers: Headers, unavailable: Unavailable) -> Headers:
+        """Returns the headers of a response that begins before it is recorded."""
+        marked = self.marks.apply(headers, "released" if ending == "refused" else "executed", None, unavailable)
+        return as_unknown(marked) if ending == "stored_failure" else marked
+
+    async def record(
+        self, ending: Ending, stored: Envelope, headers: Headers, unavailable: Unavailable | None
+    ) -> Headers | Envelope:
         """Returns the headers for the caller, or the response of an execution that was recorded first."""
+        if self._upload.sha256:
+            stored = with_headers(stored, [(REQUEST_SHA256, self._upload.sha256)])
+        if ending == "refused":
+            return self.mark_unrecorded(stored.status, headers, is_released=await self._refuse(stored))
+        if ending == "stored_failure":
+            stored = with_headers(stored, [UNKNOWN_MARK])
         retention = self.endpoint.rules.given.retention
         completion = Completion(self._shared.store, self._grant, self._keep_alive, stored, retention, unavailable)
         until = self._shared.runtime.now() + self._shared.record_limit
@@ -192,14 +253,36 @@ class Attempt:
         finally:
             self._grant.is_finished = True
             self._shared.running.discard(self._keep_alive)
-        if isinstance(result, Recorded):
-            self.endpoint.report("executed")
-            return self.marks.apply(headers, "executed", result.expires_at_unix_ms, result.unavailable)
         if isinstance(result, Replay) and isinstance(response := replay(result, self.marks, self._admitted), Envelope):
             self.endpoint.report("replayed", replay=result)
             return response
-        self.endpoint.report("unrecorded", result if isinstance(result, StoreError) else None)
-        return self.marks.apply(headers, "unrecorded", None, unavailable)
+        if isinstance(result, Recorded):
+            self.endpoint.report("died" if self.is_exception(stored.status) else "executed")
+            marked = self.marks.apply(headers, "executed", result.expires_at_unix_ms, result.unavailable)
+        else:
+            self.endpoint.report("unrecorded", result if isinstance(result, StoreError) else None)
+            marked = self.marks.apply(headers, "unrecorded", None, unavailable)
+        return as_unknown(marked) if ending == "stored_failure" else marked
+
+    def _judge(self, status: int, *, has_retry_after: bool, may_have_run: bool, is_grpc: bool = False) -> None:
+        rules, has_credentials = self.endpoint.rules, self._admitted.has_credentials
+        ending = rules.ending(status, has_retry_after=has_retry_after, has_credentials=has_credentials, is_grpc=is_grpc)
+        # A provider's 401 or 429 says nothing about what the handler has done before it called the provider.
+        says_not_executed = status == 429 or (ending in ("released", "refused") and status not in REDIRECTS)
+        self._judged = rules.after_failure(is_grpc=is_grpc) if may_have_run and says_not_executed else ending
+
+    async def _refuse(self, stored: Envelope) -> bool:
+        """Releases the key, and leaves the response with the store for this caller. Returns whether that is known."""
+        runtime = self._shared.runtime
+        until = runtime.now() + self._shared.record_limit
+        self.stop_extending()
+        for refusal in (stored, as_outcome(stored)):
+            try:
+                return await self._grant.release(until - runtime.now(), (refusal, self._admitted.caller))
+            except StoreError as error:
+                if error.code not in ENVELOPE_REFUSALS:
+                    break
+        return False
 
     async def _reveal_cookies(self, until: float) -> Replay | StoreError | None:
         """Repeats the Reserve for the response that was recorded first, because a lookup hides its cookies."""
@@ -213,18 +296,6 @@ class Attempt:
         if isinstance(outcome, GrantState):
             await outcome.try_release(left)
         return outcome if isinstance(outcome, Replay) else None
-
-    async def _end_after_exception(self) -> None:
-        """An exception stops no other task or thread, so the lease runs out. One that is a response ends it at once."""
-        rules = self.endpoint.rules
-        limit = self._shared.record_limit
-        may_go_on = not self._has_raised_response or self.execution.grace or self.execution.disposition == "lapses"
-        if may_go_on or rules.given.on_failure == "lapse":
-            await self._keep_alive.stop_after(self.execution.grace, limit)
-        elif self._grant.stays_flagged and rules.regrants:
-            await self._grant.try_release(limit)
-        else:
-            await self._keep_alive.lapse_now(limit)
 
     async def _complete_in_time(self, completion: Completion) -> Recorded | Replay | StoreError:
         """The first call is made in place, which saves a thread. Retries outlive the caller's time limit."""
@@ -251,12 +322,3 @@ class Attempt:
         else:
             self._keep_alive.stop()
         return results[-1]
-
-
-def _is_response(error: BaseException | None) -> bool:
-    """Whether an exception is a framework's way to redirect or refuse a request."""
-    for kind in type(error).__mro__:
-        if kind.__name__ == "HTTPException" and kind.__module__ in _STATUS_ATTRIBUTES:
-            status = getattr(error, _STATUS_ATTRIBUTES[kind.__module__], None) or 500
-            return status < 500 and status != 408
-    return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import itertools
 import time
@@ -93,6 +94,14 @@ class Input(io.RawIOBase):
             request.refusal = problems.REQUEST_UNREADABLE
         self._buffered = memoryview(request.body)
 
+    async def read_rest(self, timeout: float) -> None:
+        """Reads the body for the digest of `upload`, in place of the application."""
+        deadline = time.monotonic() + timeout
+        # Each server has exceptions of its own for a body that breaks off.
+        with contextlib.suppress(Exception):
+            while self.upload and self._next_of(self.upload, _READ_BYTES) and time.monotonic() < deadline:
+                pass
+
     def readable(self) -> bool:
         return True
 
@@ -119,6 +128,7 @@ class Input(io.RawIOBase):
         elif size and self._left:
             # Some servers just end a body that is shorter than its length.
             upload.is_broken = True
+        upload.receive(chunk, is_last=self._left == 0 or (self._left is None and size > 0 and not chunk))
         return chunk
 
     def _next(self, size: int) -> bytes:
@@ -231,7 +241,7 @@ class ResponsePump:
                 chunk = self._next()
             except Exception as error:
                 # The caller gets the partial body, as without the middleware.
-                self._error, opening = error, run_blocking(recorder.interrupt())
+                self._error, opening = error, run_blocking(recorder.end())
                 continue
             silence, limit = time.monotonic() - asked_at, recorder.idle_timeout
             opening = run_blocking(recorder.write(chunk or b"", is_last=chunk is None))
@@ -250,9 +260,10 @@ class ResponsePump:
             while (chunk := self._next()) is not None:
                 run_blocking(self._recorder.write(chunk, is_last=False))
                 yield chunk
-        except Exception:
-            # Under ASGI, Django does not close a response whose body fails.
-            run_blocking(self._recorder.close())
+        except GeneratorExit:
+            raise
+        except BaseException:
+            run_blocking(self._recorder.close(is_caller_gone=False))
             raise
         run_blocking(self._recorder.write(b"", is_last=True))
 

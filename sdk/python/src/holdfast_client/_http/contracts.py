@@ -68,9 +68,10 @@ class Contracts:
         if named is None or not path_name.startswith(named.path_prefixes):
             return None
         found = await self.get(tenant, path_name, own_stage)
-        if found is None or not found.policy or found.on_lapse != "hold" or found.stage in ("off", "observe"):
+        if found is None or not found.policy or found.stage in ("off", "observe"):
             return None
-        return replace(named, policy=found.policy, on_lapse="hold")
+        is_written = found.on_lapse == "hold" and not found.hold_by_default
+        return replace(named, policy=found.policy, on_lapse="hold", hold_by_default=False) if is_written else None
 
     def _wait_limit(self, own_stage: str | None) -> float:
         # Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless

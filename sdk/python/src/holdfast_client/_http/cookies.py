@@ -9,9 +9,10 @@ from __future__ import annotations
 import hashlib
 
 from ..model import Envelope, Headers
-from .engine import CREDENTIALS, Admitted
+from .engine import Admitted
 from .envelopes import header
 
+_CREDENTIALS = ("authorization", "cookie", "x-api-key", "api-key")
 _COOKIE = "holdfast-cookie"
 _OWNER = "holdfast-cookie-owner"
 _WITHHELD = "a replay lacks its cookies, because the retry has other credentials and its key has no scope: endpoint=%r"
@@ -42,6 +43,6 @@ def replayed(admitted: Admitted, envelope: Envelope) -> Headers:
 def _owner(admitted: Admitted) -> str:
     """Identifies the caller: by the scope in its key, or else by its credentials."""
     key, sent = admitted.key.key, admitted.head.headers
-    names = () if key.startswith("hf1.@") else CREDENTIALS
+    names = () if key.startswith("hf1.@") else _CREDENTIALS
     values = ("; ".join(value for other, value in sent if other == name) for name in names)
     return hashlib.sha256("\n".join((key, *values)).encode("latin-1", "backslashreplace")).hexdigest()

@@ -1,6 +1,6 @@
 """What a protected view needs under ASGI, where Django cancels a request whose caller hangs up.
 
-The view would have its effect, nothing would be stored, and the retry would run it again. A cancellation does not say
+The view would have its effect, nothing would be stored, and its key would be held. A cancellation does not say
 where it comes from, so Django is kept from learning of the hang-up. Daphne cancels the application by itself some
 seconds later, so only a cancellation before a hang-up ends a view.
 """
@@ -38,7 +38,11 @@ def watch_connections() -> None:
     async def handle_watched(self: ASGIHandler, scope: Any, receive: Receive, send: Send) -> None:
         connection = _Connection(receive, send)
         with bound(_CONNECTION, connection):
-            await handle(self, scope, connection.receive, connection.send)
+            try:
+                await handle(self, scope, connection.receive, connection.send)
+            finally:
+                for close in connection.closers:
+                    await sync_to_async(close)()
 
     handler.handle = handle_watched
 
@@ -47,6 +51,12 @@ def delay_disconnect(request: HttpRequest) -> bool:
     """Keeps a hang-up from Django until the response has begun. Returns `False` if Django has already seen one."""
     connection = _CONNECTION.get() if isinstance(request, ASGIRequest) else None
     return connection is None or connection.delay_disconnect()
+
+
+def close_with_connection(close: Callable[[], object]) -> None:
+    """Django does not close a response that fails or whose caller hangs up, so its lease would go on being extended."""
+    if connection := _CONNECTION.get():
+        connection.closers.append(close)
 
 
 class ShieldedView:
@@ -103,6 +113,7 @@ class _Connection:
     def __init__(self, receive: Receive, send: Send) -> None:
         self._receive, self._send = receive, send
         self.has_hung_up = self.drops_response = False
+        self.closers: list[Callable[[], object]] = []
         self._has_response = asyncio.Event()
         # The middleware's thread and the event loop race for the first of these two.
         self._lock = threading.Lock()

@@ -16,7 +16,7 @@ from ..errors import StoreError
 from ..execution import Execution, current_execution
 from ..keys import scoped_key
 from ..model import Digest, Envelope, Replay, Request
-from . import problems
+from . import callers, problems
 from .admission import (
     SAFE_METHODS,
     FoundKey,
@@ -25,6 +25,7 @@ from .admission import (
     admit,
     described_headers,
     endpoint_name,
+    is_keyed_write,
     product,
     read_key,
 )
@@ -37,8 +38,8 @@ from .options import Options, RequestEvent
 from .problems import Refusal
 from .request_body import RequestBody
 from .request_count import RequestCount
-from .rules import EffectiveRules, Rules, WebhookKind
-from .webhooks import Receiver, UnverifiedWebhook, Webhook
+from .rules import EffectiveRules, Rules, WebhookKind, key_header
+from .webhooks import UnverifiedWebhook, Webhook
 
 R = TypeVar("R")
 KeySource: TypeAlias = HeaderKey | FormKey | BodyKey | Webhook | UnverifiedWebhook
@@ -51,7 +52,6 @@ _MIN_REPORT_PERIOD, _MAX_REPORT_PERIOD = 0.1, 60.0
 _CHANGING_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 # Deliveries of one event may differ, so only their ids are compared.
 _ANY_DELIVERY = Digest(bytes(32))
-CREDENTIALS = ("authorization", "cookie", "x-api-key", "api-key")
 _HIDDEN_PATH = (
     "the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy: "
     "endpoint=%s policy=%s"
@@ -62,14 +62,10 @@ _UNREADABLE = (
     "exclude the paths of uploads from this key source. On an excluded path a key in the "
     "body is ignored, so a retry runs again, without a flag: see docs/guides/keys.md#uploads: endpoint=%r"
 )
-_UNPROTECTED_METHOD = (
-    "a request has a key, but its method is not protected, so a retry runs again, without a flag: "
-    "add the method to methods: endpoint=%r method=%s"
-)
-_UNSCOPED = (
-    "requests have credentials, but their keys have no scope: "
-    "a caller who sends another's key and request gets that response; set scope. "
-    f"A new scope {CHANGES_KEYS}: endpoint=%r header=%s"
+_UNNAMED = (
+    "a signed webhook has no endpoint name, so another receiver of its events could make it skip them: "
+    "pass endpoint=, with a name that no other receiver of the tenant has. "
+    'One that is in use keeps its present name, such as "POST /hooks/stripe", so that earlier events stay known'
 )
 
 # The middlewares that the request of an execution has passed.
@@ -221,15 +217,17 @@ class Arrival:
 class Admitted:
     """A request with a valid key and a tenant, to be protected or observed."""
 
-    def __init__(self, endpoint: Endpoint, tenant: str, key: KeyHeader, head: Head, receiver: Receiver | None) -> None:
+    def __init__(self, endpoint: Endpoint, tenant: str, key: KeyHeader, head: Head, *, has_scope: bool) -> None:
+        rules = endpoint.rules
         self.endpoint = endpoint
         self.tenant = tenant
         self.key = key
         self.head = head
-        self.receiver = receiver
-
-    def may_have_key(self, key: str) -> bool:
-        return key in self.receiver.candidate_keys() if self.receiver else key == self.key.key
+        # The signature of a webhook differs between the deliveries of one event.
+        credentials = () if rules.webhook else callers.credentials(head.headers)
+        self.has_credentials = bool(credentials)
+        self.caller = callers.digest(key.key, callers.host_name(head.headers), credentials)
+        self._is_shared = rules.given.shared_keys or (has_scope and not rules.webhook)
 
     def reservation(self, key: str, body: bytes | bytearray, wait: float) -> Reservation | Refusal:
         """`body` has more than `max_request_bytes` if the request is longer than what is compared."""
@@ -250,6 +248,10 @@ class Admitted:
             wait,
             product(head.headers, rules.client_header),
             fails_closed=not rules.fails_open,
+            repeatable=rules.given.repeatable,
+            # The name of an unverified webhook is in its keys, and a forgery must not take an id for its own host name.
+            caller=None if rules.webhook == "unverified" else self.caller,
+            shared=self._is_shared and rules.webhook != "unverified",
         )
 
 
@@ -260,7 +262,7 @@ class Engine(Generic[R]):
         self,
         store: Store,
         tenant: str | Callable[[R], str | None],
-        endpoint: str | Callable[[R], str] | None,
+        endpoint: str | Callable[[R], str | None] | None,
         options: Options,
     ) -> None:
         if unknown := options.keys() - Options.__optional_keys__:
@@ -270,6 +272,9 @@ class Engine(Generic[R]):
             raise ValueError(f"report_period is {period}: write {_MIN_REPORT_PERIOD} to {_MAX_REPORT_PERIOD:g}")
         self._scope, self._key, self._webhook = options.get("scope"), options.get("key"), options.get("webhook")
         _check_key_options(self._scope, self._key, self._webhook)
+        # A function may return a signed webhook, and a failure at its first delivery could lose that event.
+        if endpoint is None and (callable(self._webhook) or isinstance(self._webhook, Webhook)):
+            raise ValueError(_UNNAMED)
         methods = options.get("methods", ("POST", "PATCH"))
         self._methods = frozenset(method.upper() for method in ([methods] if isinstance(methods, str) else methods))
         self._tenant = tenant
@@ -288,15 +293,15 @@ class Engine(Generic[R]):
         shared = self.shared
         tenant = self._tenant if isinstance(self._tenant, str) else self._tenant(request)
         path_name = endpoint_name(head.method, head.target.partition("?")[0])
-        if self._endpoint is None:
-            name = path_name
-        else:
-            name = self._endpoint if isinstance(self._endpoint, str) else self._endpoint(request)
+        chosen = self._endpoint(request) if callable(self._endpoint) else self._endpoint
+        name = path_name if chosen is None else chosen
         given = self._rules if isinstance(self._rules, Rules) else self._rules(tenant, name)
         webhook = self._webhook(request) if callable(self._webhook) else self._webhook
         source = _checked_source(webhook or (self._key(request) if callable(self._key) else self._key))
-        is_protected = head.method in self._methods
-        needs_contract = given.stage != "off" and (is_protected or given.profile == "oasis")
+        if chosen is None and isinstance(source, Webhook):
+            raise ValueError(_UNNAMED)
+        is_protected = head.method in self._methods or is_keyed_write(head, _header_of(source, head, given))
+        needs_contract = given.stage != "off" and is_protected
         contract = (
             await shared.contracts.get(tenant, name, given.stage) if needs_contract and tenant is not None else None
         )
@@ -321,21 +326,18 @@ class Engine(Generic[R]):
         unverified = arrival.verify(body)
         found, count = unverified or arrival.read_key(body), None
         if (reporter := endpoint.shared.reporter) and (
-            head.method in self._methods or head.method in _CHANGING_METHODS
+            arrival.uses_key or head.method in self._methods or head.method in _CHANGING_METHODS
         ):
             count = endpoint.count = RequestCount(reporter, head, tenant or "", endpoint.name, endpoint.rules, found)
             count.is_observed &= unverified is None
         if unverified:
             return endpoint.refuse(unverified)
-        key, passing = self._admit(arrival, found), count if count and count.is_comparing else None
+        key, passing = self._admit(arrival, found, body), count if count and count.is_comparing else None
         if key is None:
             if arrival.uses_key:
                 endpoint.report("no-key")
             elif count:
                 count.add_verdict("passed")
-            # A caller that sends a key believes that it may retry.
-            if found and endpoint.rules.stage != "off" and head.method not in self._methods:
-                endpoint.shared.warn_once(_UNPROTECTED_METHOD, endpoint.name, head.method)
             return passing
         if (
             isinstance(key, KeyHeader)
@@ -349,12 +351,7 @@ class Engine(Generic[R]):
     def _join_outer(self, admitted: Admitted) -> bool:
         """Returns whether outer middleware holds this key for the request, which must not wait for itself."""
         outer = current_execution()
-        if (
-            outer is None
-            or outer.is_finished
-            or outer.tenant != admitted.tenant
-            or not admitted.may_have_key(outer.key)
-        ):
+        if outer is None or outer.is_finished or (outer.tenant, outer.key) != (admitted.tenant, admitted.key.key):
             return False
         passed = PASSED.get(outer)
         # What reaches a middleware for the second time is another request.
@@ -363,14 +360,16 @@ class Engine(Generic[R]):
         passed.append(self.shared)
         return True
 
-    def _admit(self, arrival: Arrival, found: FoundKey) -> FoundKey:
+    def _admit(self, arrival: Arrival, found: FoundKey, body: RequestBody | None) -> FoundKey:
         rules, source = arrival.endpoint.rules, arrival.source
-        if source is None or not arrival.uses_key:
+        if not arrival.uses_key:
+            return None
+        if source is None:
             return admit(arrival.head, rules, self._methods, time.time())
         if isinstance(found, Refusal) and found.detail.startswith(READ_FROM):
             # Otherwise only the client would learn that a key source covers an upload.
             arrival.endpoint.shared.warn_once(_UNREADABLE, arrival.endpoint.name)
-        may_pass = rules.stage == "optional" and not rules.webhook
+        may_pass = (found is None and _has_no_event(source, body)) if rules.webhook else rules.stage == "optional"
         return found or (None if may_pass else problems.key_missing(source.place))
 
     def _scoped(self, request: R, arrival: Arrival, tenant: str, sent: KeyHeader) -> Admitted | None:
@@ -381,23 +380,29 @@ class Engine(Generic[R]):
         if arrival.endpoint.rules.webhook:
             # A sender delivers one event to several endpoints, and each has to run.
             scope = " ".join(filter(None, (arrival.endpoint.name, scope)))
-        if scope is None:
-            self._warn_of_credentials(arrival)
-            return Admitted(arrival.endpoint, tenant, sent, arrival.head, None)
-        source = arrival.source
-        receiver = (
-            Receiver(scope, sent.key, source.mark(arrival.head, sent.key)) if isinstance(source, Webhook) else None
-        )
-        scoped = KeyHeader(scoped_key(scope, sent.key), sent.line)
-        return Admitted(arrival.endpoint, tenant, scoped, arrival.head, receiver)
+        key = sent if scope is None else KeyHeader(scoped_key(scope, sent.key), sent.line)
+        return Admitted(arrival.endpoint, tenant, key, arrival.head, has_scope=scope is not None)
 
-    def _warn_of_credentials(self, arrival: Arrival) -> None:
-        endpoint = arrival.endpoint
-        if not isinstance(self._tenant, str) or endpoint.rules.stage == "observe":
-            return
-        for name, _ in arrival.head.headers:
-            if name in CREDENTIALS and name not in (endpoint.rules.fingerprint_headers or ()):
-                endpoint.shared.warn_once(_UNSCOPED, endpoint.name, name)
+
+def _header_of(source: KeySource | None, head: Head, rules: Rules) -> str | None:
+    """Returns the header from which a key is read, if there is one."""
+    match source:
+        case None:
+            return key_header(rules.profile)
+        case HeaderKey():
+            return source.name
+        case FormKey():
+            return "idempotency-key"
+        case BodyKey():
+            return None
+        case Webhook() | UnverifiedWebhook():
+            return source.id_header(head.headers)
+
+
+def _has_no_event(source: KeySource, body: RequestBody | None) -> bool:
+    """Senders test an address with an empty list of events."""
+    members = source.body_key if isinstance(source, UnverifiedWebhook) else None
+    return bool(members and body and members.points_into_empty_array(body.body))
 
 
 def _webhook_kind(source: object) -> WebhookKind | None:

@@ -16,10 +16,15 @@ Status: TypeAlias = Literal["executed", "replayed", "released", "unknown", "unre
 _UNAVAILABLE = "holdfast-replay-unavailable"
 _SHA256 = "holdfast-body-sha256"
 _WITHHELD = "holdfast-withheld"
+REQUEST_SHA256 = "holdfast-request-sha256"
+# In the envelope of a failure after which the work may have happened.
+UNKNOWN_MARK = ("holdfast-outcome", "unknown")
+_UNKNOWN_HEADERS = (("idempotency-outcome", "unknown"), ("stripe-should-retry", "false"))
+_LIMITER_HINT = "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header"
 _HEADER_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 _MARKS = frozenset(
     """idempotency-status idempotency-expires idempotent-replayed idempotency-replay-unavailable holdfast-epoch
-    repeatability-result""".split()
+    idempotency-outcome idempotency-hint repeatability-result""".split()
 )
 
 
@@ -53,6 +58,32 @@ def encode_response(response: Envelope, rules: EffectiveRules) -> Envelope:
 
 def encode_outcome(status: int, reason: Unavailable, sha256: str | None) -> Envelope:
     return Envelope(status, b"", ((_UNAVAILABLE, reason), *([(_SHA256, sha256)] if sha256 else [])))
+
+
+def as_outcome(envelope: Envelope) -> Envelope:
+    """Returns what is stored in place of an envelope that a node refuses."""
+    outcome = encode_outcome(envelope.status, "size-exceeded", None)
+    return with_headers(outcome, [UNKNOWN_MARK]) if is_unknown(envelope) else outcome
+
+
+def is_unknown(envelope: Envelope) -> bool:
+    return UNKNOWN_MARK in envelope.headers
+
+
+def with_headers(envelope: Envelope, added: Headers) -> Envelope:
+    return Envelope(envelope.status, envelope.body, (*envelope.headers, *added)) if added else envelope
+
+
+def as_unknown(headers: Headers) -> Headers:
+    """Returns the headers of a stored failure, which tell its caller that a retry cannot help."""
+    return [*(line for line in headers if line[0].lower() != "stripe-should-retry"), *_UNKNOWN_HEADERS]
+
+
+def with_advice(headers: Headers, stored: Envelope) -> Headers:
+    """Returns the headers of a replay, with what its caller has to know about a failure or a 429."""
+    if is_unknown(stored):
+        return as_unknown(headers)
+    return [*headers, ("idempotency-hint", _LIMITER_HINT)] if stored.status == 429 else headers
 
 
 def decode_envelope(envelope: Envelope) -> Envelope | Outcome | None:

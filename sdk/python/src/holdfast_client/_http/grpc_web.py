@@ -1,39 +1,41 @@
-"""Reads the status of a gRPC-Web call, and says what it means for the key. Even a failure has the HTTP status 200."""
+"""Reads the status of a gRPC-Web call, and what it corresponds to in HTTP. Even a failure has the HTTP status 200."""
 
 from __future__ import annotations
 
 import base64
 import binascii
 import re
-from typing import Literal, TypeAlias
+from dataclasses import dataclass
 
 from ..model import Headers
 from .envelopes import header
-from .rules import Profile
-
-Ending: TypeAlias = Literal["stored", "failed"]
 
 # A client cannot read a replay without them.
 STORED_HEADERS = ("grpc-status", "grpc-message", "grpc-status-details-bin", "grpc-encoding")
 
 _TYPE = re.compile(r"application/grpc-web(-text)?\s*(?:[+;]|$)", re.IGNORECASE)
-_STATUS_LINE = re.compile(rb"^[ \t]*grpc-status[ \t]*:(.*)", re.IGNORECASE | re.MULTILINE)
 _CODES = {str(code): code for code in range(17)}
 _UNKNOWN = 2
-# OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE
-_OUTCOMES = (0, 3, 5, 6, 9, 11)
-# PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED
-_REFUSALS = (7, 12, 16)
+# The status that each code ends like.
+HTTP_STATUSES = (200, 500, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 415, 500, 503, 500, 401)
+# The field `domain` of an `ErrorInfo` in protobuf, with the value that Holdfast's refusals have.
+_OWN_DOMAIN = b"\x12\x08holdfast"
 # A frame begins with its flags and its length.
 _PREFIX_BYTES, _TRAILERS, _COMPRESSED = 5, 0x80, 0x01
 
 
-def ending(code: int, profile: Profile, *, regrants: bool) -> Ending:
-    """No code releases the key: 0.7.0 stored every such response, so handlers may return any after an effect."""
-    if code in _REFUSALS:
-        # Under `hold` a failure needs a person, and any caller without credentials could cause one.
-        return "failed" if regrants else "stored"
-    return "stored" if code in _OUTCOMES or profile == "stripe" else "failed"
+@dataclass(frozen=True, slots=True)
+class CallStatus:
+    """How a call has ended.
+
+    Attributes:
+        invites_retry: It has the equivalent of `Retry-After`. `RetryInfo` is none: handlers pass on that of a provider.
+        may_have_run: It follows a message, or passes on a refusal of Holdfast from another service.
+    """
+
+    code: int
+    invites_retry: bool = False
+    may_have_run: bool = False
 
 
 def has_type(headers: Headers) -> bool:
@@ -44,13 +46,13 @@ def is_response(status: int, headers: Headers) -> bool:
     return status == 200 and has_type(headers)
 
 
-def read_status(headers: Headers, body: bytes | None) -> int | None:
+def read_status(headers: Headers, body: bytes | None) -> CallStatus | None:
     """Reads the headers, or else the whole `body`. `None` for another kind of response, or one that cannot be read."""
     kind = _TYPE.match(header(headers, "content-type") or "")
     if kind is None:
         return None
-    if (code := header(headers, "grpc-status")) is not None:
-        return _CODES.get(code.strip(), _UNKNOWN)
+    if header(headers, "grpc-status") is not None:
+        return _status_of(headers, follows_message=False)
     if body is None or header(headers, "content-encoding") not in (None, "identity"):
         return None
     try:
@@ -64,13 +66,26 @@ def _from_text(text: bytes) -> bytes:
     return b"".join(base64.b64decode(part, validate=True) for part in re.split(rb"(?<==)(?!=)", text))
 
 
-def _status_in(frames: bytes) -> int | None:
+def _status_in(frames: bytes) -> CallStatus | None:
     at = 0
     while (end := at + _PREFIX_BYTES + int.from_bytes(frames[at + 1 : at + _PREFIX_BYTES], "big")) <= len(frames):
         if frames[at] & _TRAILERS:
-            line = _STATUS_LINE.search(frames[at + _PREFIX_BYTES : end])
-            code = _CODES.get(line[1].strip().decode("latin-1"), _UNKNOWN) if line else _UNKNOWN
-            return None if frames[at] & _COMPRESSED else code
+            lines = (line.partition(":") for line in frames[at + _PREFIX_BYTES : end].decode("latin-1").split("\n"))
+            trailers = [(name.strip(), value) for name, _, value in lines]
+            return None if frames[at] & _COMPRESSED else _status_of(trailers, follows_message=at > 0)
         at = end
     # Clients treat a call without a status as failed.
-    return _UNKNOWN
+    return CallStatus(_UNKNOWN)
+
+
+def _status_of(fields: Headers, *, follows_message: bool) -> CallStatus:
+    code, pushback, details = (
+        (header(fields, name) or "").strip()
+        for name in ("grpc-status", "grpc-retry-pushback-ms", "grpc-status-details-bin")
+    )
+    try:
+        is_passed_on = _OWN_DOMAIN in base64.b64decode(f"{details}==")
+    except ValueError:
+        is_passed_on = False
+    invites_retry = pushback.isascii() and pushback.isdigit()
+    return CallStatus(_CODES.get(code, _UNKNOWN), invites_retry, follows_message or is_passed_on)

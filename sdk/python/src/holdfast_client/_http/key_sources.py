@@ -20,6 +20,7 @@ READ_FROM = "the key is read from"
 _MAX_MEMBERS = 8
 _POINTER = re.compile(r"/([^~]|~[01])*")
 _INDEX = re.compile(r"0|[1-9][0-9]{0,9}")
+_IN_EMPTY_ARRAY = object()
 
 
 class HeaderKey:
@@ -28,14 +29,14 @@ class HeaderKey:
     def __init__(self, header: str) -> None:
         if not HEADER_NAME.fullmatch(header):
             raise ValueError(f"{header!r} is not a header name: write one such as x-order-id")
-        self._name = header.lower()
-        self.place = f"the header {self._name}"
+        self.name = header.lower()
+        self.place = f"the header {self.name}"
 
     def read(self, head: Head) -> FoundKey:
-        lines = [value for name, value in head.headers if name == self._name]
+        lines = [value for name, value in head.headers if name == self.name]
         if head.has_joined_lines:
             lines = [line for value in lines for line in split_keys(value)]
-        return read_key([(self._name, line) for line in lines], self._name)
+        return read_key([(self.name, line) for line in lines], self.name)
 
 
 class FormKey:
@@ -100,18 +101,23 @@ class BodyKey:
         if len(body) > max_bytes:
             return Refusal("key-invalid", f"{READ_FROM} the body: send at most {max_bytes} bytes")
         try:
-            document = json.loads(body.decode("utf-8-sig"), parse_int=_integer, parse_constant=_refuse_constant)
+            document = _parse(body)
         except (ValueError, RecursionError):
             return Refusal("key-invalid", f"{READ_FROM} the body: send uncompressed JSON in UTF-8")
         values: list[str] = []
         for member in self._members:
             value = _resolve(document, member)
-            if value is None or value == "":
+            if value is None or value is _IN_EMPTY_ARRAY or value == "":
                 return None
             if not isinstance(value, str):
                 return Refusal("key-invalid", f"{member} is part of the key: send a string or a 64-bit integer")
             values.append(value)
         return bare_key(self._name, *values)
+
+    def points_into_empty_array(self, body: bytes | bytearray) -> bool:
+        """For a body in which `read` has found no key."""
+        document = _parse(body) if body else None
+        return any(_resolve(document, member) is _IN_EMPTY_ARRAY for member in self._members)
 
 
 def bare_key(name: str, *values: str) -> KeyHeader | Refusal:
@@ -120,6 +126,10 @@ def bare_key(name: str, *values: str) -> KeyHeader | Refusal:
     except InvalidKeyError as error:
         return Refusal("key-invalid", str(error))
     return KeyHeader(key, key)
+
+
+def _parse(body: bytes | bytearray) -> object:
+    return json.loads(body.decode("utf-8-sig"), parse_int=_integer, parse_constant=_refuse_constant)
 
 
 def _integer(literal: str) -> str | float:
@@ -138,6 +148,8 @@ def _resolve(value: object, pointer: str) -> object:
             value = cast(dict[str, object], value).get(token.replace("~1", "/").replace("~0", "~"))
         elif isinstance(value, list) and _INDEX.fullmatch(token):
             items = cast(list[object], value)
+            if not items:
+                return _IN_EMPTY_ARRAY
             value = items[int(token)] if int(token) < len(items) else None
         else:
             return None

@@ -38,7 +38,7 @@ class Options(TypedDict, total=False):
     webhook: Webhook | UnverifiedWebhook | Callable[[Any], Webhook | UnverifiedWebhook | None] | None
     """Who sends all requests, or a function of the request that returns that. `key` applies to other requests."""
     methods: Collection[str]
-    """The methods that are protected. Default: POST and PATCH."""
+    """The methods that may require a key. Default: POST and PATCH. Other writes are protected if they have a key."""
     pages: str
     """The URL prefix of the error pages. Default: `/errors/`."""
     challenge: str

@@ -32,15 +32,16 @@ _CATALOG = {
     "tenant-missing": _Facts(401, "The tenant of the request is unknown"),
     "request-unreadable": _Facts(400, "The request cannot be read", True),
     "request-timeout": _Facts(408, "The request did not arrive in time", True),
-    "repeatability-unsupported": _Facts(501, "Requests with this method are not protected", rejected=True),
     "key-reused": _Facts(409, "The idempotency key was used for another request", False, False, True),
     "request-not-comparable": _Facts(409, "The request cannot be compared with the key's first one", False, False),
+    "other-caller": _Facts(409, "The idempotency key was used by another caller", False, False),
     "in-progress": _Facts(409, "The same request is being executed", True, True),
     "outcome-unknown": _Facts(409, "It is not known whether an earlier attempt was executed", False, False),
     "in-doubt": _Facts(503, "A failed region may have executed the request", True),
     "superseded": _Facts(503, "This region is behind", True),
     "store-unavailable": _Facts(503, "The store is not available", True),
     "store-refused": _Facts(500, "The store rejects the call of the service", False, False),
+    "handler-failed": _Facts(500, "The service has failed to execute the request", False, False),
     "key-expired": _Facts(400, "The idempotency key is older than the retention", rejected=True),
     "rate-limited": _Facts(429, "Too many new keys at a time", True),
     "quota-exceeded": _Facts(429, "A quota of stored keys is used up", True),
@@ -116,9 +117,10 @@ MESSAGE_REUSED = Refusal(
 )
 TENANT_MISSING = Refusal("tenant-missing", "the tenant of this request is unknown: send it with credentials")
 REQUEST_UNREADABLE = Refusal("request-unreadable", "the request body ended early: send the request again")
-UNSUPPORTED = Refusal(
-    "repeatability-unsupported",
-    "requests with this method are not protected: send the request without the header, once",
+OTHER_CALLER = Refusal(
+    "other-caller",
+    "the key was first used with other credentials or another host name, and that request may have been executed: "
+    "if it was yours, look up its result, and do not send it again under a new key",
 )
 NOT_COMPARABLE = Refusal(
     "request-not-comparable",
@@ -158,6 +160,14 @@ def store_refused(detail: str) -> Refusal:
     return Refusal("store-refused", f"the store rejects the call of this service: {detail}")
 
 
+def handler_failed(status: int | None = None, headers: model.Headers = ()) -> Refusal:
+    detail = (
+        "the service failed while it executed this request, and the work may have happened: "
+        "look up its result before you send it again under a new key"
+    )
+    return Refusal("handler-failed", detail, headers=headers, status=status)
+
+
 def replay_unavailable(outcome: Outcome, *, is_request_partial: bool = False) -> Refusal:
     why = "its response was too large, is not kept by policy, or was erased"
     if is_request_partial:
@@ -178,6 +188,8 @@ def replay_unavailable(outcome: Outcome, *, is_request_partial: bool = False) ->
 
 def of_outcome(outcome: model.NotGranted) -> Refusal:
     match outcome:
+        case model.OtherCaller():
+            return OTHER_CALLER
         case model.Mismatch():
             return Refusal("key-reused", "the key was used for another request: use a new key for a new operation")
         case model.InProgress(retry_after):

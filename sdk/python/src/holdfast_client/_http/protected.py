@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Awaitable, Callable
 
 from .._core.gate import Gate, Verdict
 from .._core.grant import GrantState
 from .._core.store import Reservation, Reserved
 from .._core.trail import Trail
 from ..errors import GrantExpiredError, StoreError
-from ..model import Envelope, Mismatch, Replay
+from ..model import Envelope, Mismatch, OtherCaller, Replay
 from . import grpc_web, problems, redirects
 from .attempt import Attempt, replay
 from .engine import Admitted
-from .envelopes import Marks
+from .envelopes import REQUEST_SHA256, Marks, header, with_advice
 from .memory import Share
 from .problems import Refusal
-from .receivers import KeySearch
 from .request_body import RequestBody
 from .upload import Upload
 
@@ -28,47 +26,45 @@ class ProtectedRequest(RequestBody):
     def __init__(self, admitted: Admitted, on_evict: Callable[[], object]) -> None:
         super().__init__(admitted.endpoint, admitted.head, on_evict)
         self._admitted = admitted
-        self._search = KeySearch(admitted.endpoint, admitted.receiver) if admitted.receiver else None
         self._replay_share = Share()
         self.upload = Upload()
         self._has_slot = self._shared.protected.take()
         self.refusal = None if self._has_slot else problems.OVERLOADED
 
-    async def reserve(self, is_caller_gone: Callable[[], bool]) -> Attempt | Marks | Envelope | None:
-        """Returns the attempt to execute; the marks of an unprotected one; a response; `None` if the caller is gone."""
+    async def reserve(
+        self, is_caller_gone: Callable[[], bool], read_rest: Callable[[float], Awaitable[object]] | None
+    ) -> Attempt | Marks | Envelope | None:
+        """Returns the attempt to execute; the marks of an unprotected one; a response; `None` if the caller is gone.
+
+        `read_rest` passes what is left of the body to `upload`, for up to so many seconds. It is `None` if the bytes
+        of the body are not available.
+        """
         admitted, endpoint, shared = self._admitted, self._endpoint, self._shared
         if not shared.requests.protect(self._share):
             self.refusal = problems.OVERLOADED
         reservation = self.refusal or admitted.reservation(admitted.key.key, self.body, endpoint.rules.given.wait)
         if isinstance(reservation, Refusal):
             return endpoint.refuse(reservation)
-        # A receiver does not wait for the attempt of another.
-        first = replace(reservation, wait=0.0) if admitted.receiver else reservation
+        if read_rest and self._is_partial():
+            self.upload.begin(self.body, is_whole=self.is_whole)
         trail = Trail() if endpoint.rules.fails_open else None
         try:
-            reserved = await shared.store.reserve_in_place(first, is_new_request=True, trail=trail)
+            reserved = await shared.store.reserve_in_place(reservation, is_new_request=True, trail=trail)
         except StoreError as error:
             if error.code == problems.NOT_COMPARABLE.code:
                 return await self._redirect_or_refuse(reservation, problems.NOT_COMPARABLE, None, error)
             reserved = await self._pass_gate(trail, error)
             if not isinstance(reserved, Reserved):
                 return self._without_store(error, is_caller_gone, may_run=reserved)
-        if self._search:
-            try:
-                reservation, reserved = await self._search.run(reservation, reserved)
-            except StoreError as error:
-                # The event may have been handled, and only an overloaded store can still show that it was not. A replay
-                # from the gate may be that of another receiver.
-                may_run = error.code == "overloaded" and await self._pass_gate(trail, error) is True
-                return self._without_store(error, is_caller_gone, may_run=may_run)
         outcome = reserved.outcome
         if isinstance(outcome, GrantState):
             return await self._start(reservation, outcome, reserved.epoch, is_caller_gone=is_caller_gone())
         if isinstance(outcome, Replay):
+            if read_rest and (refusal := await self._compare_rest(outcome, read_rest)):
+                return endpoint.refuse(refusal, reserved.epoch)
             return self._replay(outcome, reserved.epoch)
         if isinstance(outcome, Mismatch):
-            is_message = grpc_web.has_type(admitted.head.headers)
-            refusal = problems.MESSAGE_REUSED if is_message else problems.of_outcome(outcome)
+            refusal = problems.OTHER_CALLER if isinstance(outcome, OtherCaller) else self._key_reused()
             return await self._redirect_or_refuse(reservation, refusal, reserved.epoch, None)
         return endpoint.refuse(problems.of_outcome(outcome), reserved.epoch)
 
@@ -82,6 +78,21 @@ class ProtectedRequest(RequestBody):
     def _is_partial(self) -> bool:
         return len(self.body) > self._endpoint.rules.given.max_request_bytes
 
+    def _key_reused(self) -> Refusal:
+        is_message = grpc_web.has_type(self._admitted.head.headers)
+        return problems.MESSAGE_REUSED if is_message else problems.of_outcome(Mismatch())
+
+    async def _compare_rest(self, stored: Replay, read_rest: Callable[[float], Awaitable[object]]) -> Refusal | None:
+        """The store has compared only the beginning of a long request. One that ends otherwise was not executed."""
+        first = header(stored.envelope.headers, REQUEST_SHA256)
+        if first is None or not self._is_partial():
+            return None
+        if self.upload.sha256 is None:
+            await read_rest(self._endpoint.rules.given.work_limit)
+        if self.upload.sha256 is None:
+            return problems.REQUEST_UNREADABLE
+        return None if self.upload.sha256 == first else self._key_reused()
+
     def _marks(self, epoch: str | None) -> Marks:
         return Marks(self._endpoint.rules, self._admitted.key.line, epoch)
 
@@ -91,7 +102,8 @@ class ProtectedRequest(RequestBody):
             return self._endpoint.refuse(problems.OVERLOADED, epoch)
         response = replay(stored, self._marks(epoch), self._admitted, is_partial=self._is_partial())
         if isinstance(response, Refusal):
-            return self._endpoint.refuse(response, epoch)
+            refusal = self._endpoint.refuse(response, epoch)
+            return Envelope(refusal.status, refusal.body, with_advice(refusal.headers, stored.envelope))
         self._endpoint.report("replayed", replay=stored)
         return response
 
@@ -126,14 +138,11 @@ class ProtectedRequest(RequestBody):
         if trail is None or not (is_overloaded or problems.is_outage(error)) or error.code == "grant-late":
             return False
         gate = Gate(self._shared.store.caller, trail, is_overloaded=is_overloaded)
-        verdict = await gate.judge(self._admitted.key.key)
+        verdict = await gate.judge()
         if isinstance(verdict, Reserved):
             return verdict
         if verdict is Verdict.NO_PEEK:
             return not is_overloaded or await self._is_unused_by_lookup()
-        if verdict is Verdict.UNUSED and self._search:
-            # The event may be completed under the key of a second receiver.
-            return await gate.judge(self._search.second_key, needs_no_record=True) is Verdict.UNUSED
         return verdict in (Verdict.UNUSED, Verdict.SILENT)
 
     async def _is_unused_by_lookup(self) -> bool:
@@ -143,8 +152,7 @@ class ProtectedRequest(RequestBody):
             record = await self._shared.store.lookup(tenant, self._admitted.key.key, is_new_request=True)
         except StoreError:
             return False
-        is_free = record is None or record.state in ("absent", "released")
-        return is_free and not (self._search and await self._search.may_have_second_receiver(tenant))
+        return record is None or record.state in ("absent", "released")
 
     async def _start(
         self, reservation: Reservation, grant: GrantState, epoch: str | None, *, is_caller_gone: bool
@@ -152,7 +160,6 @@ class ProtectedRequest(RequestBody):
         if is_caller_gone:
             await grant.try_release()
             return self._endpoint.report("caller-gone")
-        may_have_run = self._search is not None and await self._search.may_have_run_elsewhere(grant)
         try:
             grant.start()
         except GrantExpiredError:
@@ -160,6 +167,4 @@ class ProtectedRequest(RequestBody):
             refusal = problems.store_unavailable("the grant arrived after its start deadline", 0.0)
             return self._endpoint.refuse(refusal, epoch)
         marks = self._marks(epoch)
-        attempt = Attempt(self._admitted, reservation, grant, marks, self.upload, is_partial=self._is_partial())
-        attempt.execution.possible_duplicate |= may_have_run
-        return attempt
+        return Attempt(self._admitted, reservation, grant, marks, self.upload, is_partial=self._is_partial())

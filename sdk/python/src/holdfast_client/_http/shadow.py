@@ -6,13 +6,14 @@ It uses a key of its own, so nothing from this stage is replayed once the endpoi
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 
 from .._core.grant import GrantState, KeepAlive
 from ..errors import GrantExpiredError, StoreError
-from ..model import Replay
+from ..model import Headers, Mismatch, Replay
 from . import problems
 from .engine import Admitted
-from .envelopes import encode_outcome
+from .envelopes import encode_outcome, header
 from .problems import Refusal
 
 
@@ -25,6 +26,7 @@ class Shadow:
         self._shared = admitted.endpoint.shared
         self._body = bytearray()
         self._status: int | None = None
+        self._has_retry_after = False
         self._replay: Replay | None = None
         self._finished = self._shared.runtime.signal()
         self._is_finished = False
@@ -42,10 +44,11 @@ class Shadow:
             if not self._shared.runtime.spawn(self._observe):
                 self._end("unseen")
 
-    def finish(self, status: int | None) -> None:
+    def finish(self, status: int | None, headers: Headers = ()) -> None:
         """`status` is `None` if the application failed. Only the first call counts."""
         if not self._is_finished:
             self._is_finished, self._status = True, status
+            self._has_retry_after = header(headers, "retry-after") is not None
             self._finished.set()
         if self._is_copying:
             self._is_copying = False
@@ -71,12 +74,12 @@ class Shadow:
         reservation = self._admitted.reservation(key, self._body, 0.0)
         if isinstance(reservation, Refusal):
             return reservation.code
-        grant = (await self._shared.store.reserve_in_place(reservation)).outcome
+        grant = (await self._shared.store.reserve_in_place(replace(reservation, repeatable=True))).outcome
         if isinstance(grant, Replay):
             self._replay = grant
             return "replayed"
         if not isinstance(grant, GrantState):
-            return problems.of_outcome(grant).code
+            return "key-reused" if isinstance(grant, Mismatch) else problems.of_outcome(grant).code
         grant.start()
         rules = self._endpoint.rules
         keep_alive = KeepAlive(grant, rules.given.work_limit)
@@ -86,11 +89,12 @@ class Shadow:
             keep_alive.stop()
         if self._status is None:
             return "died"
-        match rules.disposition(self._status):
-            case "stored":
+        has_credentials = self._admitted.has_credentials
+        match rules.ending(self._status, has_retry_after=self._has_retry_after, has_credentials=has_credentials):
+            case "stored" | "stored_failure":
                 await grant.complete(encode_outcome(200, "size-exceeded", None), None)
                 return "executed"
-            case "released":
+            case "refused" | "released" | "failed":
                 await grant.try_release()
                 return "released"
             case "lapses":

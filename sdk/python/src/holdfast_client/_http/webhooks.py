@@ -1,19 +1,16 @@
-"""Webhooks: how each sender signs a delivery, where it puts its id, and what tells its receivers apart."""
+"""Webhooks: how each sender signs a delivery, and where it puts its id."""
 
 from __future__ import annotations
 
 import base64
-import hashlib
 import hmac
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import Literal
 
 from .._redaction import without_locals
-from ..keys import child_key, scoped_key
 from ..model import Headers
-from .admission import FoundKey, Head
+from .admission import FoundKey
 from .key_sources import BodyKey, bare_key
 from .problems import Refusal
 from .rules import HEADER_NAME
@@ -22,14 +19,12 @@ from .rules import HEADER_NAME
 _TOLERANCE = 300
 _UNIX_TIME = re.compile(r"[0-9]{1,19}")
 _STRIPE_ID = BodyKey("stripe", ["/id"])
-_MAX_RECEIVERS = 8
-# A mark is a fingerprint, which has up to 64 bytes: one part for the address, and one for each secret.
-_PART_BYTES = 8
-_MAX_MARKED_SECRETS = 7
 
 
 class Webhook:
     """The key is the id of a signed delivery. Any other request is refused, at every stage. Raises `ValueError`.
+
+    Its middleware needs an `endpoint`: a name that no other receiver of the tenant has.
 
     Args:
         sender: `standard` is any sender that follows Standard Webhooks, also with the headers of Svix.
@@ -62,18 +57,13 @@ class Webhook:
 
     def read(self, headers: Headers, body: bytes | bytearray) -> FoundKey:
         """Returns the key of a verified delivery."""
-        if self._sender == "stripe":
-            return _STRIPE_ID.read(body, len(body))
-        name = "x-github-delivery" if self._sender == "github" else f"{_standard_prefix(headers)}-id"
-        return _header_key(self._sender, headers, name)
+        name = self.id_header(headers)
+        return _header_key(self._sender, headers, name) if name else _STRIPE_ID.read(body, len(body))
 
-    def mark(self, head: Head, sent: str) -> bytes:
-        """Returns what identifies the receiver of the event with this key."""
-        host = _single(head.headers, "host").encode("latin-1", "replace").lower()
-        address = hashlib.sha256(host + head.target.partition("?")[0].encode()).digest()
-        message = b"holdfast receiver v1\0" + sent.encode()
-        secrets = [hmac.digest(key, message, "sha256") for key in self._keys[:_MAX_MARKED_SECRETS]]
-        return b"".join(part[:_PART_BYTES] for part in (address, *secrets))
+    def id_header(self, headers: Headers) -> str | None:
+        if self._sender == "stripe":
+            return None
+        return "x-github-delivery" if self._sender == "github" else f"{_standard_prefix(headers)}-id"
 
     def _claims(self, headers: Headers) -> tuple[str, str | None, list[bytes]]:
         """Returns what is signed before the body, the signed time if the sender has one, and the signatures."""
@@ -115,38 +105,11 @@ class UnverifiedWebhook:
         self._header = (header or "").lower()
         self.body_key = None if members is None else BodyKey(receiver, members)
 
+    def id_header(self, _headers: Headers) -> str | None:
+        return self._header or None
+
     def read_header(self, headers: Headers) -> FoundKey:
         return _header_key(self._receiver, headers, self._header)
-
-
-@dataclass(frozen=True, slots=True)
-class Receiver:
-    """Who has got a signed delivery. `sent` is the key of the event, without its scope."""
-
-    scope: str
-    sent: str
-    mark: bytes
-
-    def candidate_keys(self) -> Iterator[str]:
-        yield scoped_key(self.scope, self.sent)
-        for number in range(2, _MAX_RECEIVERS + 1):
-            yield scoped_key(f"#{number} {self.scope}", self.sent)
-
-
-def owner_key(key: str) -> str:
-    return child_key(key, "holdfast receiver")
-
-
-def compare_marks(mine: bytes, theirs: bytes) -> Literal["same", "assumed", "other"]:
-    """One receiver may change its address or its secrets, so two differ only if both do."""
-    shares_secret = bool(_secrets_of(mine) & _secrets_of(theirs))
-    if mine[:_PART_BYTES] == theirs[:_PART_BYTES]:
-        return "same" if shares_secret else "assumed"
-    return "assumed" if shares_secret else "other"
-
-
-def _secrets_of(mark: bytes) -> set[bytes]:
-    return {mark[at : at + _PART_BYTES] for at in range(_PART_BYTES, len(mark), _PART_BYTES)}
 
 
 def _standard_prefix(headers: Headers) -> str:

@@ -24,7 +24,7 @@ class BlockingConnection:
 
     def __init__(self, route: Route, deadline: float, watch: Watch[Any] | None) -> None:
         self.opened_at = clock.now()
-        self._socket = _connect(route, _left(deadline), watch)
+        self._socket = _connect(route, deadline, watch)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             keep_alive(self._socket)
@@ -63,14 +63,20 @@ class _GivenUpError(OSError):
     """The call moves to another node."""
 
 
-def _connect(route: Route, timeout: float, watch: Watch[Any] | None) -> socket.socket:
+def _connect(route: Route, deadline: float, watch: Watch[Any] | None) -> socket.socket:
     """Tries each address of the host. `socket.create_connection` could not go on after a pause for the watch."""
     failures: list[OSError] = []
-    for family, kind, protocol, _, address in socket.getaddrinfo(route.host, route.port, 0, socket.SOCK_STREAM):
+    timeout = _left(deadline)
+    addresses = socket.getaddrinfo(route.host, route.port, 0, socket.SOCK_STREAM)
+    # The time of a slow name server is not taken from the addresses.
+    deadline = clock.now() + timeout
+    for tried, (family, kind, protocol, _, address) in enumerate(addresses):
+        # A silent address must leave time for the others, or a store that is up would look unreachable.
+        share = (deadline - clock.now()) / (len(addresses) - tried)
         try:
             with contextlib.ExitStack() as on_failure:
                 opened = on_failure.enter_context(socket.socket(family, kind, protocol))
-                _wait(opened, _connector(opened, address), clock.now() + timeout, watch)
+                _wait(opened, _connector(opened, address), clock.now() + share, watch)
                 on_failure.pop_all()
                 return opened
         except _GivenUpError:

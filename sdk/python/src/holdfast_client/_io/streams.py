@@ -28,10 +28,10 @@ async def connect(
             task.result()[0].abort()
 
     async def open_transport() -> tuple[asyncio.Transport, P]:
-        connected = await _connect_socket(loop, await resolver.resolve(route.host, route.port))
+        connected = await _connect_socket(loop, await resolver.resolve(route.host, route.port), until)
         return await loop.create_connection(make, sock=connected, ssl=route.context, server_hostname=route.server_name)
 
-    loop = timers.loop
+    loop, until = timers.loop, clock.now() + min(timeout, send.timeout)
     ended: asyncio.Future[None] = loop.create_future()
     opening = loop.create_task(open_transport())
     opening.add_done_callback(lambda _: ended.done() or ended.set_result(None))
@@ -47,19 +47,39 @@ async def connect(
     return protocol
 
 
-async def _connect_socket(loop: asyncio.AbstractEventLoop, addresses: Addresses) -> socket.socket:
-    failures: list[OSError] = []
-    for family, kind, protocol, _, address in addresses:
-        try:
-            with contextlib.ExitStack() as on_failure:
-                opened = on_failure.enter_context(socket.socket(family, kind, protocol))
-                opened.setblocking(False)
-                await loop.sock_connect(opened, address)
-                on_failure.pop_all()
-                return opened
-        except OSError as error:
-            failures.append(error)
-    raise failure_of_all(failures)
+async def _connect_socket(loop: asyncio.AbstractEventLoop, addresses: Addresses, until: float) -> socket.socket:
+    """Tries the next address when one has failed or used its share of the time: a silent one would use all of it.
+
+    Earlier attempts go on: after a pause of the event loop, an address that has answered would look silent too.
+    """
+    attempts: list[asyncio.Task[socket.socket]] = []
+    connected = None
+    try:
+        while True:
+            untried = len(addresses) - len(attempts)
+            if untried:
+                attempts.append(loop.create_task(_connect_address(loop, addresses[len(attempts)])))
+            if not (pending := [attempt for attempt in attempts if not attempt.done()]):
+                raise failure_of_all([cast(OSError, attempt.exception()) for attempt in attempts])
+            share = max(until - clock.now(), 0.0) / untried if untried > 1 else None
+            await asyncio.wait(pending, timeout=share, return_when=asyncio.FIRST_COMPLETED)
+            if connected := next((each for each in attempts if each.done() and not each.exception()), None):
+                return connected.result()
+    finally:
+        for attempt in attempts:
+            if attempt is not connected:
+                attempt.cancel()
+                attempt.add_done_callback(lambda done: done.cancelled() or done.exception() or done.result().close())
+
+
+async def _connect_address(loop: asyncio.AbstractEventLoop, entry: tuple[int, int, int, str, Any]) -> socket.socket:
+    family, kind, protocol, _, address = entry
+    with contextlib.ExitStack() as on_failure:
+        opened = on_failure.enter_context(socket.socket(family, kind, protocol))
+        opened.setblocking(False)
+        await loop.sock_connect(opened, address)
+        on_failure.pop_all()
+        return opened
 
 
 class Connection(asyncio.Protocol):

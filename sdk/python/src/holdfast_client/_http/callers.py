@@ -1,0 +1,78 @@
+"""Who has sent a request: its credentials and its host name. Only their digest leaves the service."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+from typing import Literal
+
+from ..model import Headers
+
+_NEVER = tuple("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-".split())
+_SECRET = frozenset(
+    """assertion cookie credential credentials hmac jwt login oidc pass passcode password payment pin secret session
+    sessionid sig signature""".split()
+)
+_IDENTITY = frozenset(
+    "account cert customer email groups identity org organization principal subject tenant user username".split()
+)
+_NEUTRAL = frozenset(
+    """accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront connection content
+    correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge encoding envoy expect
+    fastly fly forwarded geo grpc heroku host http2 if instana invocation ip keep kong language locale max newrelic
+    nonce origin original path port pragma prefer priority proto protocol proxy purpose queue range referer region
+    request requested requestid retries retry rndr save scheme sentry span stainless sw8 te telemetry time timeout
+    timestamp trace traceid traceparent tracestate trailer transfer upgrade uri url varnish version via""".split()
+)
+# Scripts and load balancers change the cookies with these prefixes between a request and its retry.
+_ANALYTICS = tuple(
+    """AMP_ AWSALB OptanonConsent __cf_bm __hs __stripe_ __utm _cfuvid _clck _clsk _dd_s _fbc _fbp _ga _gcl_ _gid _hj
+    _pk_ _tt _uet ajs_ amp_ hubspotutk mp_ ph_""".split()
+)
+_IP_ADDRESS = re.compile(r"[0-9.]*")
+# Callers choose the names of headers, so the number that is remembered needs a limit.
+_MAX_REMEMBERED_NAMES = 512
+_DIGEST_BYTES = 16
+
+
+@functools.lru_cache(_MAX_REMEMBERED_NAMES)
+def kind(name: str) -> Literal["secret", "identity", "neutral"]:
+    """Classifies a header by its name in lower case. An unknown one is an identity: services invent their own."""
+    name = name.replace("_", "-")
+    if name.endswith("user-agent") or name.removeprefix("x-").startswith(_NEVER):
+        return "neutral"
+    words = name.split("-")
+    if any(word.startswith("auth") or word.endswith(("token", "key")) or word in _SECRET for word in words):
+        return "secret"
+    return "neutral" if _IDENTITY.isdisjoint(words) and not _NEUTRAL.isdisjoint(words) else "identity"
+
+
+def credentials(headers: Headers) -> Headers:
+    """Returns the headers that may identify a caller, sorted, with one line for each name."""
+    found: dict[str, list[str]] = {}
+    for name, value in headers:
+        if name == "cookie":
+            cookies = (cookie.strip(" \t") for cookie in value.split(";"))
+            found.setdefault(name, []).extend(each for each in cookies if each and not each.startswith(_ANALYTICS))
+        elif value and kind(name) != "neutral":
+            found.setdefault(name.replace("_", "-"), []).append(value)
+    return [
+        (name, "; ".join(sorted(values)) if name == "cookie" else ", ".join(values))
+        for name, values in sorted(found.items())
+        if values
+    ]
+
+
+def host_name(headers: Headers) -> str:
+    """Returns the name that the caller has used. It is empty for an IP address or `localhost`, and has no port."""
+    first = dict(reversed(headers))
+    host = (first.get("x-forwarded-host", "").partition(",")[0].strip() or first.get("host", "")).lower()
+    name = "" if host.startswith("[") else host.partition(":")[0].removesuffix(".")
+    return "" if name == "localhost" or _IP_ADDRESS.fullmatch(name) else name
+
+
+def digest(key: str, host: str, lines: Headers) -> bytes:
+    """`lines` are the `credentials`. With the key in it, the store cannot link the requests of one caller."""
+    text = "\0".join(["holdfast caller v1", key, host, *(f"{name}:{value}" for name, value in lines)])
+    return hashlib.sha256(text.encode("latin-1", "backslashreplace")).digest()[:_DIGEST_BYTES]
