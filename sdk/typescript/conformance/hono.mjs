@@ -19,7 +19,8 @@ export async function listen({ client, config, script }) {
   });
   const job = (kind) => async (c) => {
     const tenant = script.tenant(c.req.header("conformance-tenant"));
-    return c.json({ done: await script.job(kind, c.req.header("idempotency-key"), tenant, await describe(c)) });
+    const options = { tenant, repeatable: c.req.header("conformance-repeatable") === "true" };
+    return c.json({ done: await script.job(kind, c.req.header("idempotency-key"), options, await describe(c)) });
   };
   const scripted = async (c) => {
     const { status, headers, body } = await script.effect({ ...(await describe(c)), execution: executionOf(c) });

@@ -29,6 +29,8 @@ export class Script {
         profile: mount.profile,
         inFlight: mount.in_flight,
         onFailure: mount.on_failure,
+        repeatable: mount.repeatable,
+        sharedKeys: mount.shared_keys,
         stage: mount.stage,
         leaseMs: mount.lease_ms,
         retentionMs: mount.retention_ms,
@@ -58,8 +60,8 @@ export class Script {
   }
 
   /** `kind` is `run` or `consume`. Returns whether the job is done. */
-  async job(kind, key, tenant, request) {
-    const options = { tenant, endpoint: `POST ${request.target}`, waitMs: 0 };
+  async job(kind, key, { tenant, repeatable }, request) {
+    const options = { tenant, repeatable, endpoint: `POST ${request.target}`, waitMs: 0 };
     const payload = request.body.toString();
     const notNow = () => Promise.reject(new NotNow());
     const work = async (execution) => {

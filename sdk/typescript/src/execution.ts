@@ -14,9 +14,6 @@ const TRACING_HEADERS = ["correlation-id", "traceparent", "tracestate"];
 const EXECUTION = Symbol.for("holdfast.execution");
 const STORAGE = Symbol.for("holdfast.scope");
 
-/** @internal Names the note that flags later attempts: its child key, or a checkpoint that the application never gets. */
-export const THROWN_STATUS = "holdfast-thrown-status";
-
 /** What else a response may say about its key. */
 export interface DispositionOptions {
   /** With `lapses`: the work may continue for this time elsewhere, so the key is held and no retry runs beside it. */
@@ -49,20 +46,24 @@ export class Execution {
   hasEnded = false;
   /** @internal The exception of a job is no failure: the work has stopped on purpose, and its retry need not wait. */
   expectsRetry = false;
-  /** @internal The application may have stored a checkpoint, in this attempt or an earlier one. */
-  hasCheckpoint: boolean;
+  /** @internal If this attempt ends without an outcome, the key is held. */
+  readonly holds: boolean;
+  /** @internal A call of `transact` has returned. */
+  hasReceipt = false;
+  /** @internal The statuses of errors that outgoing calls have returned. A response with one may be passing it on. */
+  receivedStatuses: Set<number> | undefined;
   readonly #grant: Grant;
 
   /** @internal */
-  constructor(grant: Grant, log: Log, headers: HeaderLines = [], pages = DEFAULT_PAGES, mayHaveRun = false) {
+  constructor(grant: Grant, log: Log, headers: HeaderLines = [], pages = DEFAULT_PAGES) {
     this.#grant = grant;
     this.tenant = grant.tenant;
     this.key = grant.key;
     this.fencing = grant.fencing;
     this.attempt = grant.attempt;
-    this.possibleDuplicate = grant.possibleDuplicate || mayHaveRun;
-    this.previousCheckpoint = grant.previousCheckpoint?.name === THROWN_STATUS ? undefined : grant.previousCheckpoint;
-    this.hasCheckpoint = this.previousCheckpoint !== undefined;
+    this.possibleDuplicate = grant.possibleDuplicate;
+    this.previousCheckpoint = grant.previousCheckpoint;
+    this.holds = grant.holds;
     this.trace = Object.fromEntries(headers.filter(([name]) => TRACING_HEADERS.includes(name)).reverse());
     this.log = log;
     this.pages = pages;
@@ -94,7 +95,6 @@ export class Execution {
 
   /** Stores which step is done, and up to 8 KiB to continue from it. The next attempt gets it. */
   checkpoint(name: string, data?: string | Uint8Array): Promise<Held> {
-    this.hasCheckpoint = true;
     return this.#grant.checkpoint(name, data);
   }
 
@@ -133,6 +133,8 @@ export interface Scope {
   stepKey?: string;
   /** Ends a scope without an execution. */
   hasEnded?: boolean;
+  /** The calls with a default step name that are in flight or have succeeded, by that name. */
+  calls?: Map<string, { signal: AbortSignal | undefined }>;
 }
 
 /** @internal */

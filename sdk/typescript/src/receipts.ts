@@ -6,7 +6,7 @@ import type { Grant } from "./client/grant.js";
 import { NoResultError } from "./client/job.js";
 import { ENVELOPE_REFUSED, isEnvelopeRefused } from "./client/lease.js";
 import type { ClientOptions } from "./client/options.js";
-import { decodeResult, encodeResult } from "./client/results.js";
+import { checkFinished, decodeResult, encodeResult } from "./client/results.js";
 import { StoreClient } from "./client/store-client.js";
 import type { Envelope, EnvelopeInit } from "./client/types.js";
 import type { Execution } from "./execution.js";
@@ -39,10 +39,9 @@ const ENDED =
   "leave both to transact, and resolve the key as docs/guides/receipts.md says";
 const UNUSED = "the work did not use its transaction: what it writes elsewhere has no receipt, and may be repeated";
 const BESIDE = "the work writes beside its transaction: that has no receipt, and may be repeated";
-const SECOND = "a second transaction of a request or job gets the receipt of the first, and its work is not called";
-
-/** The executions for which a call has returned the receipt. */
-const answered = new WeakSet<Execution>();
+const SECOND =
+  "a request or job has one receipt, so the work of its second transaction was not called: " +
+  "write both in one transaction, or run the second as a job with a child key";
 
 /** A later attempt has taken over, or the lease has expired. The work was not called. */
 export class FencedError extends Error {
@@ -62,6 +61,7 @@ brand(FencedError, "FencedError");
  *
  * @param database A pool of pg, Drizzle on such a pool, or a client of Prisma. The work gets its transaction.
  * @throws {FencedError} This attempt is outdated.
+ * @throws {Error} If an earlier call within this execution has returned.
  */
 export async function transact<Handle = PoolClient>(
   database: DatabaseClient<Handle>,
@@ -74,7 +74,12 @@ export async function transact<Handle = PoolClient>(
   }
   const respond = async (db: Handle) => toEnvelope((await work(db)) ?? {});
   if (!execution) return withDatabase(database, (db) => db.transaction(options, (tx) => respond(tx.handle as Handle)));
-  return withReceipt(database, execution, respond, options);
+  if (execution.hasReceipt) throw new Error(SECOND);
+  const response = await withReceipt(database, execution, respond, options);
+  // A call that ran beside another has got that one's receipt.
+  if (execution.hasReceipt) throw new Error(SECOND);
+  execution.hasReceipt = true;
+  return response;
 }
 
 /** {@link transact} for the effect of `Client.run`: the work returns a JSON value. */
@@ -84,7 +89,9 @@ export async function transactJson<Value, Handle = PoolClient>(
   work: (db: Handle) => Promise<Value>,
   options: TransactOptions = {},
 ): Promise<Value> {
-  return decodeResult(await transact(database, execution, async (db) => encodeResult(await work(db)), options));
+  return decodeResult(
+    await transact(database, execution, async (db) => encodeResult(checkFinished(await work(db))), options),
+  );
 }
 
 /** Which keys a worker decides on. */
@@ -245,8 +252,6 @@ async function withReceipt<Handle>(
       if (hasWorked && !db.reportsRollback) await checkCommit(db, row);
       return response;
     });
-    if (answered.has(execution)) execution.log(SECOND, { endpoint: row.endpoint });
-    answered.add(execution);
     if (execution.chosen?.disposition === "lapses") execution.chosen = undefined;
     return response;
   } catch (error) {

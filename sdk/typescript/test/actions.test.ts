@@ -35,6 +35,21 @@ test("concurrent begins are one action, which outlasts its process until it is e
   assert.deepEqual([next.key === first.key, await restarted.pending("pay")], [false, next]);
 });
 
+test("an action is refused after 23 hours, or the chosen age, until it is ended", async (t) => {
+  const storage = slowStorage();
+  const actions = createActions(storage);
+  const action = await actions.begin("pay", "1");
+  let ageMs = 23 * 3_600_000;
+  t.mock.method(Date, "now", () => action.createdAt + ageMs);
+  assert.deepEqual(await actions.pending("pay"), action);
+  ageMs++;
+  await assert.rejects(actions.pending("pay"), { name: "ActionExpiredError", action });
+  await assert.rejects(actions.begin("pay", "1"), { name: "ActionExpiredError", action });
+  assert.deepEqual(await createActions(storage, { maxAgeMs: ageMs }).pending("pay"), action);
+  await actions.end("pay", action);
+  assert.notEqual((await actions.begin("pay", "1")).key, action.key);
+});
+
 test("a storage that fails gives no key, and works again afterwards", async () => {
   const working = slowStorage();
   for (const method of ["getItem", "setItem"]) {

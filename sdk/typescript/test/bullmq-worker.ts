@@ -32,7 +32,7 @@ async function handler(job: Job<Order>, { possibleDuplicate }: Execution): Promi
   return serial;
 }
 
-const correct = processor(client, { key: (job) => job.data.id, leaseMs: LEASE_MS }, handler);
+const correct = processor(client, { key: (job) => job.data.id, leaseMs: LEASE_MS, repeatable: true }, handler);
 /** It takes the key from the job's id, and acknowledges whatever the decision is. */
 const planted = async (job: Job<Order>) =>
   void (await client.consume(`${job.id}`, null, (execution) => handler(job, execution), { leaseMs: 600_000 }));

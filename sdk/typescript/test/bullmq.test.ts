@@ -112,10 +112,14 @@ describe("BullMQ", { concurrency: true }, () => {
     const busy = new NotNow(0);
     const charges: boolean[] = [];
     const mails: boolean[] = [];
-    const once = processor(client, { key: (job) => job.data, leaseMs: 600_000 }, async (_job, execution) => {
-      charges.push(execution.possibleDuplicate);
-      await client.run("mail", null, (inner) => mails.push(inner.possibleDuplicate) > 2 || Promise.reject(busy));
-    });
+    const once = processor(
+      client,
+      { key: (job) => job.data, leaseMs: 600_000, repeatable: true },
+      async (_job, execution) => {
+        charges.push(execution.possibleDuplicate);
+        await client.run("mail", null, (inner) => mails.push(inner.possibleDuplicate) > 2 || Promise.reject(busy));
+      },
+    );
     const worker = new Worker(queue.name, once, { connection });
     atEnd(() => worker.close());
     const job = await queue.add("charge", 7);
@@ -126,21 +130,25 @@ describe("BullMQ", { concurrency: true }, () => {
   test("a job that postpones itself does not wait for its lease", async () => {
     const queue = openQueue("postponed");
     const flags: Record<string, boolean[]> = { delayed: [], limited: [], parent: [], released: [] };
-    const once = processor(client, { key: (job: Job) => job.data, leaseMs: 600_000 }, async (job, execution, token) => {
-      if (flags[job.name]?.push(execution.possibleDuplicate) !== 1) return;
-      if (job.name === "limited") {
-        await queue.rateLimit(1);
-        throw new RateLimitError();
-      }
-      if (job.name === "parent") {
-        await queue.add("child", 7, { parent: { id: job.id ?? "", queue: job.queueQualifiedName } });
-        await job.moveToWaitingChildren(token ?? "");
-        throw new WaitingChildrenError();
-      }
-      if (job.name === "released") execution.setDisposition("released");
-      await job.moveToDelayed(Date.now(), token);
-      throw new DelayedError();
-    });
+    const once = processor(
+      client,
+      { key: (job: Job) => job.data, leaseMs: 600_000, repeatable: true },
+      async (job, execution, token) => {
+        if (flags[job.name]?.push(execution.possibleDuplicate) !== 1) return;
+        if (job.name === "limited") {
+          await queue.rateLimit(1);
+          throw new RateLimitError();
+        }
+        if (job.name === "parent") {
+          await queue.add("child", 7, { parent: { id: job.id ?? "", queue: job.queueQualifiedName } });
+          await job.moveToWaitingChildren(token ?? "");
+          throw new WaitingChildrenError();
+        }
+        if (job.name === "released") execution.setDisposition("released");
+        await job.moveToDelayed(Date.now(), token);
+        throw new DelayedError();
+      },
+    );
     const worker = new Worker(queue.name, once, { connection, limiter: { max: 1000, duration: 1 } });
     atEnd(() => worker.close());
     const jobs = await queue.addBulk(Object.keys(flags).map((name) => ({ name, data: 7 })));
@@ -168,14 +176,37 @@ describe("BullMQ", { concurrency: true }, () => {
     assert.equal(await deliver("mail", "earlier"), "stored");
   });
 
+  test("a job that is not repeatable runs once, and fails with the advice, also if it postpones itself", async () => {
+    const [queue, runs] = [openQueue("held"), [] as string[]];
+    const once = processor(client, { key: (job: Job) => job.data }, async (job, _execution, token) => {
+      runs.push(job.name);
+      if (job.name === "throws") throw new Error("no mail was sent");
+      if (job.name === "limited") throw new RateLimitError();
+      await job.moveToDelayed(Date.now(), token);
+      throw new DelayedError();
+    });
+    const worker = new Worker(queue.name, once, { connection });
+    atEnd(() => worker.close());
+    const names = ["delayed", "limited", "throws"];
+    for (const { id = "" } of await queue.addBulk(names.map((name) => ({ name, data: 7, opts: { attempts: 5 } })))) {
+      const job = await eventually(() => queue.getJob(id).then((job) => (job?.finishedOn ? job : undefined)));
+      assert.match(`${job.attemptsMade} ${job.failedReason}`, /^1 .*NotNow.*repeatable/);
+    }
+    assert.deepEqual(runs.sort(), names);
+  });
+
   test("waiting uses no attempt, an exception one, and a dead letter all", async () => {
     const queue = openQueue("endings");
     let waits = 0;
-    const once = processor(client, { key: (job: Job) => job.data.id, leaseMs: 1000 }, (job, execution) => {
-      if (job.name === "waits" && waits++ < 3) throw new NotNow(0);
-      if (job.name === "throws" && job.attemptsMade === 0) throw new Error("it fails");
-      return job.name === "throws" ? execution.possibleDuplicate : execution.key;
-    });
+    const once = processor(
+      client,
+      { key: (job: Job) => job.data.id, leaseMs: 1000, repeatable: true },
+      (job, execution) => {
+        if (job.name === "waits" && waits++ < 3) throw new NotNow(0);
+        if (job.name === "throws" && job.attemptsMade === 0) throw new Error("it fails");
+        return job.name === "throws" ? execution.possibleDuplicate : execution.key;
+      },
+    );
     const worker = new Worker(queue.name, once, { connection });
     atEnd(() => worker.close());
     const endOf = async (name: string, data: object) => {

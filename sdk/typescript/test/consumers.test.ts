@@ -1,8 +1,11 @@
 // Decisions for messages, idempotent functions, and the store for tests.
 
 import assert from "node:assert/strict";
-import { readdirSync } from "node:fs";
+import { readdirSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { PassThrough } from "node:stream";
 import { test } from "node:test";
+import { pathToFileURL } from "node:url";
 import { Hono } from "hono";
 import pg from "pg";
 import { processor } from "../src/adapters/bullmq.js";
@@ -16,6 +19,7 @@ import {
   NotNow,
   newKey,
   type RunOptions,
+  Saga,
 } from "../src/index.js";
 import { transact } from "../src/receipts.js";
 import { startStore } from "../src/testing.js";
@@ -57,26 +61,74 @@ test("a message that no delivery can execute is a dead letter", async () => {
   assert.equal(shown(await client.consume("huge", "x".repeat(1_600_000), never)), "dead_letter invalid");
 });
 
-test("the retry of a handler that threw is flagged, unless it did nothing", async () => {
+test("a handler that threw is held, and its message is a dead letter that names both ways out", async () => {
+  const error = new Error("failed");
+  const decision = await client.consume("held", 1, () => Promise.reject(error), { lapseFor: [Error] });
+  assert.deepEqual(decision, { action: "dead_letter", reason: "handler_failed", error });
+  const next: Json = await client.consume("held", 1, never, { waitMs: 10_000 });
+  assert.equal(shown(next), "dead_letter outcome_unknown");
+  assert.match(next.error.message, /NotNow.*repeatable.*holdfast ctl key resolve/);
+  assert.equal(shown(await client.consume("not held", 1, () => Promise.reject(new NotNow()))), "later not_now");
+});
+
+test("a result that has yet to do its work is an error, and completes no key", async () => {
+  function* pay() {
+    yield never();
+  }
+  async function* payLater() {
+    yield never();
+  }
+  for (const effect of [pay, payLater] as Json[]) {
+    assert.throws(() => client.idempotent("lazy", effect, { key: () => 1 }), /generator/);
+    assert.throws(() => processor(client, { key: () => 1 }, effect), /generator/);
+    for (const method of ["run", "consume"] as const)
+      await assert.rejects(client[method]("lazy", 1, effect), /generator/);
+  }
+  assert.equal(await client.lookup("default", "lazy"), undefined);
+  const iterable = { [Symbol.asyncIterator]: payLater };
+  for (const result of [
+    pay(),
+    payLater(),
+    iterable,
+    new PassThrough(),
+    new ReadableStream(),
+    never,
+    [Promise.resolve()],
+  ]) {
+    const [key, ofSaga] = [newKey(), newKey()];
+    await assert.rejects(
+      client.run(key, 1, () => result),
+      /its work is not done/,
+    );
+    assert.notEqual((await client.lookup("default", key))?.state, "completed");
+    const saga = new Saga("lazy", (steps) => steps.step("pay", () => result).then(() => ({ status: 200 })));
+    assert.equal((await client.runSaga(ofSaga, saga, 1)).status, "suspended");
+  }
+  const page = { ...iterable, data: [1], next: null };
+  assert.deepEqual((await client.run("page", 1, () => page)).value, { data: [1], next: null });
+});
+
+test("the retry of a repeatable handler that threw is flagged, unless it did nothing", async () => {
   const errors = { not_now: new NotNow(), handler_failed: new NoResultError({ outcome: "replay_unavailable" }) };
   for (const [reason, error] of Object.entries(errors)) {
-    const decision = await client.consume(reason, 1, () => Promise.reject(error), { leaseMs: 1500 });
+    const decision = await client.consume(reason, 1, () => Promise.reject(error), { leaseMs: 1500, repeatable: true });
     assert.deepEqual(decision, { action: "later", reason, delayMs: 1000, error });
-    const { value } = await client.run(reason, 1, (execution) => execution.possibleDuplicate);
+    const { value } = await client.run(reason, 1, (execution) => execution.possibleDuplicate, { repeatable: true });
     assert.equal(value, reason === "handler_failed");
   }
 });
 
 test("the other outcomes, and a store that is away", async () => {
   const outcomes = ["outcome_unknown", "in_doubt", "superseded", "limited", "expired"];
-  const facts = { attempt: 1, retry_after_ms: 5, epoch: 1, limit: "rate" };
-  const { address } = await scriptedNode(({ body }) => ({ outcome: body.key, ...facts }));
+  const facts = { attempt: 1, retry_after_ms: 5, epoch: 1 };
+  const { address } = await scriptedNode(({ body }) => ({ outcome: body.key, limit: body.endpoint, ...facts }));
   const scripted = new Client({ nodes: [address] });
   for (const outcome of outcomes)
     assert.equal(
       shown(await scripted.consume(outcome, 1, never)),
-      `${outcome === "expired" ? "dead_letter" : "later"} ${outcome}`,
+      `${["expired", "outcome_unknown"].includes(outcome) ? "dead_letter" : "later"} ${outcome}`,
     );
+  assert.equal(shown(await scripted.consume("limited", 1, never, { endpoint: "attempts" })), "dead_letter limited");
   const away = new Client({ nodes: [await closedAddress()], attempts: 1 });
   assert.equal(shown(await away.consume("k", 1, never)), "later store_failed");
   assert.equal(shown(await client.consume("k", 1, never, { tenant: "no tenant" })), "later store_failed");
@@ -165,17 +217,39 @@ test("arguments that JSON omits are compared", async () => {
   assert.equal(await pay(9, new Map([[1, 2]])), "old");
 });
 
-test("an argument that cannot be compared is logged once", async (t) => {
-  class Account {
-    readonly #iban = "DE1";
-    toString = () => this.#iban;
+test("an argument whose data JSON does not show is an error that asks for payload", async () => {
+  class Money {
+    readonly #cents: number;
+    constructor(cents: number) {
+      this.#cents = cents;
+    }
+    get cents() {
+      return this.#cents;
+    }
   }
-  const log = t.mock.method(client, "log", () => {});
-  for (const key of ["opaque-1", "opaque-2"]) await client.run(key, [new Account(), new Date(), {}, []], () => {});
-  assert.deepEqual(
-    log.mock.calls.map((call) => call.arguments[1]),
-    [{ type: "Account" }],
-  );
+  class Refund extends Money {
+    readonly id = 7;
+  }
+  class Ping {}
+  class Order {
+    readonly id = 7;
+  }
+  for (const hidden of [
+    new Money(100),
+    { refund: new Refund(100) },
+    new Map([[1, new Money(1)]]),
+    new Blob(["1"]),
+    new Error("e"),
+  ])
+    await assert.rejects(client.run("hidden", hidden, never), { name: "TypeError", message: /set payload/ });
+  const shownInFull = [new Date(), new URL("http://shop.test"), new Ping(), new Order(), new Uint8Array(), {}, []];
+  assert.equal((await client.run("hidden", shownInFull, () => {})).status, "executed");
+  const refund = client.idempotent("refund", ({ cents }: Refund) => cents, {
+    key: ({ id }) => id,
+    payload: ({ cents }) => cents,
+  });
+  assert.equal(await refund(new Refund(100)), 100);
+  await assert.rejects(refund(new Refund(999)), { reason: { outcome: "mismatch" } });
 });
 
 test("the parent of a job does not get undefined for a large result", async () => {
@@ -185,12 +259,10 @@ test("the parent of a job does not get undefined for a large result", async () =
   await assert.rejects(render(job), /UnrecoverableError: .*replay_unavailable/);
 });
 
-test("a graph within a Set does not block the comparison", async (t) => {
+test("a graph within a Set does not block the comparison", async () => {
   const peers = Array.from({ length: 30 }, (): object[] => []);
   for (const peer of peers) peer.push(...peers);
-  const log = t.mock.method(client, "log", () => {});
-  assert.equal((await client.run("graph", new Set(peers), () => {})).status, "executed");
-  assert.match(`${log.mock.calls[0]?.arguments[0]}`, /not compared/);
+  await assert.rejects(client.run("graph", new Set(peers), never), /set payload/);
 });
 
 test("the errors that a job names release its key or end its lease", async () => {
@@ -213,9 +285,12 @@ test("the errors that a job names release its key or end its lease", async () =>
   }
   for (const [options, effect, expected] of cases) {
     const key = newKey();
-    await assert.rejects(client.run(key, 1, effect, options), RangeError);
+    await assert.rejects(client.run(key, 1, effect, { ...options, repeatable: true }), RangeError);
     const waitMs = expected === "in_progress" ? 200 : 10_000;
-    const retry = await client.consume(key, 1, (execution) => `flag ${execution.possibleDuplicate}`, { waitMs });
+    const retry = await client.consume(key, 1, (execution) => `flag ${execution.possibleDuplicate}`, {
+      waitMs,
+      repeatable: true,
+    });
     assert.equal("value" in retry ? retry.value : retry.reason, expected, `${effect}`);
   }
 });
@@ -223,26 +298,35 @@ test("the errors that a job names release its key or end its lease", async () =>
 test("an endpoint that is named later runs no earlier key again, and the old name still finishes them", async () => {
   const [done, failed] = [newKey(), newKey()];
   await client.run(done, 1, () => {});
-  await client.consume(failed, 1, () => Promise.reject(new Error("failed")), { leaseMs: 600 });
+  await client.consume(failed, 1, () => Promise.reject(new Error("failed")), { leaseMs: 600, repeatable: true });
   await eventually(async () => (await client.lookup("default", failed))?.state === "lapsed");
   for (const key of [done, failed])
     assert.equal(shown(await client.consume(key, 1, never, { endpoint: "refund" })), "dead_letter mismatch");
-  const earlier = { endpoint: "default" };
+  const earlier = { endpoint: "default", repeatable: true };
   assert.equal((await client.run(done, 1, never, earlier)).status, "replayed");
   assert.equal((await client.run(failed, 1, (execution) => execution.possibleDuplicate, earlier)).value, true);
 });
 
-test("two functions with one name are reported once", () => {
-  const logged: string[] = [];
-  const own = new Client({ nodes: [address], log: (message) => logged.push(message) });
+test("a second function with one name is an error where it is defined, and a hot reload is none", async () => {
+  const own = new Client({ nodes: [address] });
   const key = (id: number) => id;
   for (const to of ["ada", "bob"]) own.idempotent("order", (id: number) => `mail ${id} to ${to}`, { key });
   const charge = (id: number) => `charge ${id}`;
   own.idempotent("order", charge, { key, tenant: "other" });
-  assert.equal(logged.length, 0);
-  for (let time = 0; time < 2; time++) own.idempotent("order", charge, { key });
-  assert.deepEqual(
-    logged.map((message) => message.split(",")[0]),
-    ["two functions have one name"],
+  assert.throws(
+    () => own.idempotent("order", (id: number) => `sms ${id}`, { key }),
+    /two functions have the name order/,
   );
+
+  const folder = temporaryFolder();
+  const load = async (file: string, version: number) => {
+    const code = `${"\n".repeat(version)}export default (own) => own.idempotent("ship", () => ${version}, { key: (id) => id });`;
+    writeFileSync(join(folder, file), code);
+    return (await import(`${pathToFileURL(join(folder, file))}?t=${version}`)).default(own);
+  };
+  const [earlier, reloaded] = [await load("ship.mjs", 1), await load("ship.mjs", 2)];
+  assert.equal(await reloaded(1), 2);
+  // Were the two different functions of one file, each would skip the other's work.
+  await assert.rejects(earlier(1), /two functions/);
+  await assert.rejects(load("other.mjs", 3), /two functions/);
 });

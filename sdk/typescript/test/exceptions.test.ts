@@ -1,4 +1,4 @@
-// An exception keeps the lease of a request, because its work may still run. One that is a response does not.
+// An exception is stored as a failure. Where a retry may run, it keeps the lease, because its work may still go on.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -10,7 +10,7 @@ import { Client, currentExecution, type Execution, newKey } from "../src/index.j
 import { startStore } from "./support.js";
 
 const client = new Client({ nodes: [(await startStore()).address] });
-const options = { reportTraffic: false, rules: { leaseMs: 600_000 } };
+const options = { reportTraffic: false, rules: { leaseMs: 600_000, repeatable: true } };
 const request = () => new Request("http://shop.test/", { method: "POST", headers: { "idempotency-key": newKey() } });
 
 test("no retry runs beside a charge that has outlived its handler", async () => {
@@ -26,24 +26,43 @@ test("no retry runs beside a charge that has outlived its handler", async () => 
   assert.deepEqual([statuses, charges], [[500, 409], 1]);
 });
 
-test("of what a handler throws only a redirect or a refusal ends the lease", async () => {
-  const cases: [error: unknown, keepsLease: boolean][] = [
-    [new Error("it fails"), true],
-    [await fetch("data:,of another service"), true],
-    [new Response(null, { status: 504 }), true],
-    [Response.redirect("http://shop.test/login"), false],
-    [Object.assign(new Error(), { digest: "NEXT_NOT_FOUND" }), false],
+test("what a handler throws is recorded before it is thrown on unchanged", async () => {
+  const cases: [error: unknown, retry: string][] = [
+    [new Error("it fails"), "500 replayed unknown"],
+    [await fetch("data:,of another service"), "500 replayed unknown"],
+    [new Response("slow", { status: 504 }), "504 replayed unknown"],
+    [Response.redirect("http://shop.test/thanks", 303), "303 replayed null"],
+    [new Response("later", { status: 429, headers: { "retry-after": "1" } }), "200 executed null"],
+    [Object.assign(new Error(), { digest: "NEXT_NOT_FOUND" }), "404 replayed null"],
   ];
-  for (const [error, keepsLease] of cases) {
-    let execution: Execution | undefined;
-    const protect = web.idempotency(client, options);
-    const handler = protect(() => {
-      execution = currentExecution();
-      throw error;
-    });
-    await assert.rejects(handler(request()), (thrown) => thrown === error);
-    await protect.settle();
-    assert.equal(execution && execution.remainingMs > 1000, keepsLease);
+  for (const [error, expected] of cases) {
+    let runs = 0;
+    const protect = web.idempotency(client, { reportTraffic: false, rules: { waitMs: 0 } });
+    const [handler, payment] = [protect(() => (runs++ ? new Response() : Promise.reject(error))), request()];
+    await assert.rejects(handler(payment.clone()), (thrown) => thrown === error);
+    assert.ok(!(error instanceof Response && error.bodyUsed));
+    const { status, headers } = await handler(payment);
+    assert.equal(`${status} ${headers.get("idempotency-status")} ${headers.get("idempotency-outcome")}`, expected);
+  }
+});
+
+test("no failure is stored for a cancelled handler, or in place of a receipt", async () => {
+  const hangUp = new AbortController();
+  const cancelled = ({ signal }: Request) => {
+    hangUp.abort();
+    throw signal.reason;
+  };
+  const afterReceipt = () => {
+    Object.assign(currentExecution() ?? {}, { hasReceipt: true });
+    throw new Error("no mail was sent");
+  };
+  for (const [handler, init] of [
+    [cancelled, { signal: hangUp.signal }],
+    [afterReceipt, {}],
+  ] as const) {
+    const payment = new Request(request(), init);
+    await assert.rejects(web.idempotency(client, { reportTraffic: false })(handler)(payment));
+    assert.equal((await client.lookup("default", payment.headers.get("idempotency-key") ?? ""))?.state, "held");
   }
 });
 

@@ -1,15 +1,14 @@
 // What a request that fails open does after its Reserve has failed. The conformance suite has the table of real faults.
 
 import assert from "node:assert/strict";
-import { createHmac, randomUUID } from "node:crypto";
+import { randomUUID } from "node:crypto";
 import type { ServerResponse } from "node:http";
 import { join } from "node:path";
 import { test } from "node:test";
 import { idempotency, type WebOptions } from "../src/adapters/web.js";
 import { type Finding, look } from "../src/client/look.js";
 import { isOwnError } from "../src/client/own-errors.js";
-import { Client, type ClientOptions, HoldfastError, keyFromParts } from "../src/index.js";
-import { receiverKey } from "../src/middleware/receivers.js";
+import { Client, type ClientOptions, HoldfastError } from "../src/index.js";
 import { deferred, within } from "../src/platform/timers.js";
 import {
   atEnd,
@@ -69,20 +68,13 @@ test("while the store can be asked, only an unused key runs", async () => {
   assert.deepEqual(results, ["replayed", reused, 503, "unprotected"]);
 });
 
-test("an event that a second receiver has does not run", async () => {
+test("a key that another caller has completed does not run", async () => {
   const network = breakable();
-  const client = await connected({ fetch: network.fetch });
-  const secret = "s".repeat(32);
-  const post = serviceOf(client, { webhook: { sender: "github", secrets: [secret] } });
-  const signature = `sha256=${createHmac("sha256", secret).update("{}").digest("hex")}`;
-  const deliver = (id: string) => post(id, "{}", { "x-github-delivery": id, "x-hub-signature-256": signature });
-  const taken = randomUUID();
-  const key = receiverKey("POST /", keyFromParts("github", taken), 2);
-  const second = await client.reserve({ tenant: "default", key, digest: new Uint8Array(32) });
-  assert.ok(second.outcome === "granted");
-  await second.grant.release();
+  const post = serviceOf(await connected({ fetch: network.fetch }));
+  const key = randomUUID();
+  assert.equal(await post(key, "{}", { authorization: "ada" }), "executed");
   network.broken = /reserve/;
-  assert.deepEqual([await deliver(taken), await deliver(randomUUID())], [503, "unprotected"]);
+  assert.deepEqual([await post(key, "{}", { authorization: "bob" }), await post(randomUUID())], [409, "unprotected"]);
 });
 
 test("a process without free files runs no key, over either transport", async () => {
@@ -284,7 +276,7 @@ test("requests that fail together share one look, and its connection replaces th
     () => ({ partitions: 1, nodes: [], leaders: [null], healthy: ++topologies > 0 }),
   );
   const client = await connected({ nodes: [node.address] });
-  const failsOpen = { otherKey: undefined };
+  const failsOpen = true;
   const reserve = () => client.reserve({ tenant: "shop", key: "k", digest: Uint8Array.of(1), failsOpen });
   await Promise.all([reserve(), reserve()]);
   const socketsOf = (of: string) => node.calls.filter(({ path }) => path === of).map(({ req }) => req.socket);

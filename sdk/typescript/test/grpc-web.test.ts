@@ -25,7 +25,11 @@ interface Reply {
 
 const replies = new Map<unknown, Reply>();
 const flags = new Map<unknown, boolean[]>();
-const rules = ({ endpoint }: { endpoint: string }) => ({ waitMs: 5000, ...replies.get(endpoint.slice(6))?.rules });
+const rules = ({ endpoint }: { endpoint: string }) => ({
+  waitMs: 5000,
+  repeatable: true,
+  ...replies.get(endpoint.slice(6))?.rules,
+});
 
 function execute(): Reply {
   const { key, possibleDuplicate } = currentExecution() ?? assert.fail();
@@ -63,7 +67,7 @@ test("the status is read as the vectors say", () => {
     const read = isGrpcWeb({ status: 200, headers })
       ? (statusInHeaders(headers) ?? statusInBody(headers, body))
       : undefined;
-    assert.equal(read ?? null, code, name);
+    assert.equal(read?.code ?? null, code, name);
   }
 });
 
@@ -77,14 +81,14 @@ test("a status is found behind any messages, never in a cut body, and no bytes m
     const frames = [...messages, trailers(code)];
     const body = Buffer.concat(frames);
     const encoded = Buffer.from((random(2) ? frames : [body]).map((part) => part.toString("base64")).join(""));
-    assert.deepEqual([statusInBody([TYPE], body), statusInBody(text, encoded)], [code, code]);
-    assert.equal(statusInBody([TYPE], body.subarray(0, random(body.length))), 2);
+    assert.deepEqual([statusInBody([TYPE], body)?.code, statusInBody(text, encoded)?.code], [code, code]);
+    assert.equal(statusInBody([TYPE], body.subarray(0, random(body.length)))?.code, 2);
     for (const [headers, bytes] of [
       [[TYPE], body],
       [text, encoded],
     ] as [HeaderLines, Buffer][]) {
       bytes[random(bytes.length)] = random(256);
-      assert.ok((statusInBody(headers, bytes) ?? 0) <= 16);
+      assert.ok((statusInBody(headers, bytes)?.code ?? 0) <= 16);
     }
   }
 });
@@ -115,12 +119,19 @@ for (const [name, sender] of Object.entries(SENDERS)) {
         const all = await Promise.all(bodies.map((body) => endingOf({ headers: [TYPE], body, rules })));
         return all.map(([letter]) => letter).join("");
       };
-      assert.equal(await endings({}), "sffsfssffsfsfffff");
-      assert.equal(await endings({}, frame(0, "message")), "sffsfssffsfsfffff");
+      assert.equal(await endings({}), "sffsfssrssssrfffr");
+      assert.equal(await endings({}, frame(0, "message")), "sffsfssfssssfffff");
       if (name !== "web") return;
-      assert.equal(await endings({ onLapse: "hold" }), "sllslssslslssllls");
-      assert.equal(await endings({ onFailure: "release" }), "sffsfssffsfsfffff");
-      assert.equal(await endings({ profile: "stripe" }), "sssssssfssssfsssf");
+      assert.equal(await endings({ repeatable: false, statuses: [201] }), "sssssssrssssrsssr");
+      assert.equal(await endings({ onLapse: "hold" }), "sllslssrssssrlllr");
+      assert.equal(await endings({ onFailure: "release" }), "srrsrssrssssrrrrr");
+      assert.equal(await endings({ profile: "stripe" }), "sssssssrssssrsssr");
+    });
+
+    test("only a pushback that is not negative invites the retry", async () => {
+      const after = (ms: number) => frame(0x80, `grpc-status: 8\r\ngrpc-retry-pushback-ms: ${ms}\r\n`);
+      const endings = [0, -1].map((ms) => endingOf({ headers: [TYPE], body: after(ms) }));
+      assert.deepEqual(await Promise.all(endings), ["released", "stored"]);
     });
 
     test("the responses of the vectors are judged by their codes", async () => {

@@ -5,7 +5,7 @@ import type { IncomingMessage, ServerResponse } from "node:http";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import Stripe from "stripe";
-import { Client, createFetch, type FetchOptions, isFinal, NoResponseError, uuidKey } from "../src/index.js";
+import { Client, createFetch, type FetchOptions, isFinal, NoResponseError, Saga, uuidKey } from "../src/index.js";
 import { retryDelayMs } from "../src/outgoing/advice.js";
 import { serve, startStore } from "./support.js";
 
@@ -51,6 +51,11 @@ test("a response decides whether it is repeated, and whether it is final", async
     [500, {}, 4, false],
     [500, { "idempotent-replayed": "true" }, 1, true],
     [500, { "idempotency-status": "executed" }, 1, true],
+    [500, { "idempotent-replayed": "true", "stripe-should-retry": "true" }, 1, true],
+    [500, { "idempotency-outcome": "unknown" }, 1, true],
+    [401, { "idempotent-replayed": "true" }, 1, false],
+    [401, { "idempotent-replayed": "true", "idempotency-outcome": "unknown" }, 1, true],
+    [429, { "idempotency-status": "executed" }, 1, true],
     [503, { "stripe-should-retry": "false" }, 1, false],
     [503, { "retry-after": "61" }, 1, false],
   ];
@@ -61,6 +66,7 @@ test("a response decides whether it is repeated, and whether it is final", async
     assert.equal(await response.text(), "body");
   }
   assert.equal(await isFinal(Response.json({ code: "outcome-unknown" }, { status: 409 })), false);
+  assert.equal(await isFinal(Response.json({ code: "other-caller" }, { status: 409 })), true);
 });
 
 test("Retry-After is obeyed, in seconds and as a date", async () => {
@@ -117,6 +123,30 @@ test("a send that is too slow is repeated, and an abort ends the pause", async (
     return new Response(null, { status: 503, headers: { "retry-after": "59" } });
   };
   await assert.rejects(quick({ fetch: later })(slow.url, { ...POST, signal: controller.signal }), /stop/);
+});
+
+test("a second call with a default step name is an error, unless the first has failed", async () => {
+  const client = new Client({ nodes: [(await startStore()).address] });
+  const { url, sends } = await service((res, nth) =>
+    nth === 0 ? res.destroy() : res.writeHead(nth === 1 ? 500 : 201).end(),
+  );
+  const send = quick({ attempts: 1 });
+  const second = /second call of POST .* option step/;
+  await client.run("cards", null, async () => {
+    await assert.rejects(send(url, POST), NoResponseError);
+    for (const status of [500, 201]) assert.equal((await send(url, POST)).status, status);
+    await assert.rejects(send(`${url}?card=2`, POST), second);
+    assert.deepEqual([sends.length, new Set(sends.map(({ key }) => key)).size], [3, 1]);
+    await Promise.all([send(`${url}other`, POST), assert.rejects(send(`${url}other`, POST), second)]);
+    for (const init of [{ step: "card 2" }, { step: "card 2" }, { key: "own" }, { key: "own" }])
+      await send(url, { ...POST, ...init });
+  });
+  const saga = new Saga("cards", async (steps) => {
+    for (const name of ["a", "b"])
+      await steps.step(name, () => send(url, POST).then(() => assert.rejects(send(url, POST), second)));
+    return { status: 200 };
+  });
+  assert.equal((await client.runSaga("saga", saga, null)).status, "executed");
 });
 
 test("Stripe's library needs a child key", async () => {

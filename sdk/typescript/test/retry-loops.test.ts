@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
-import { type TestContext, test } from "node:test";
+import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import axios from "axios";
 import axiosRetry from "axios-retry";
@@ -20,11 +20,6 @@ const POST = { method: "POST", body: "100" };
 
 const recipe = async (name: string) => (await import(`${pathToFileURL(join(PACKAGE, "examples/retries", name))}`)).api;
 
-function warningsOf(t: TestContext): () => string[] {
-  const { mock } = t.mock.method(console, "error", () => {});
-  return () => mock.calls.map((call) => JSON.stringify(call.arguments));
-}
-
 /** A service whose first charge lasts until a retry has been executed or refused. */
 async function slowService() {
   const [retried, charges] = [deferred(), [] as string[]];
@@ -36,8 +31,7 @@ async function slowService() {
   return { url: `http://${address}/`, charges };
 }
 
-test("a loop above the wrapper charges twice, and is logged", async (t) => {
-  const warnings = warningsOf(t);
+test("a loop above the wrapper charges once", async () => {
   const withAxios = axios.create({
     adapter: "fetch",
     env: { fetch: createFetch() },
@@ -49,7 +43,7 @@ test("a loop above the wrapper charges twice, and is logged", async (t) => {
   const withKy = ky.create({ fetch: createFetch(), timeout: TIMEOUT_MS, retry });
   const [first, second] = [await slowService(), await slowService()];
   await Promise.all([withAxios.post(first.url, "100"), withKy.post(second.url, { body: "100" })]);
-  assert.deepEqual([first.charges.length, second.charges.length, warnings().length], [2, 2, 2]);
+  assert.deepEqual([first.charges.length, second.charges.length], [1, 1]);
 });
 
 test("the recipes charge once through a timeout and a 409, and equal orders stay two", async () => {
@@ -66,50 +60,65 @@ test("the recipes charge once through a timeout and a 409, and equal orders stay
   await Promise.all(orders.map(check));
 });
 
-test("only the repetition of a request without a final answer is logged, once, and without its secrets", async (t) => {
-  const warnings = warningsOf(t);
-  const keys: string[] = [];
-  let answer: ResponseInit | undefined;
+/** A wrapper whose service gives `answer`, or none. `keyOf` sends a request, and returns its key. */
+function scripted() {
+  const state = { answer: undefined as ResponseInit | undefined, keys: [] as string[] };
   const fetch = async (_: unknown, init?: RequestInit) => {
-    keys.push(new Headers(init?.headers).get("idempotency-key") ?? "");
-    return answer ? new Response(null, answer) : Promise.reject(new TypeError("lost"));
+    state.keys.push(new Headers(init?.headers).get("idempotency-key") ?? "");
+    return state.answer ? new Response(null, state.answer) : Promise.reject(new TypeError("lost"));
   };
   const send = createFetch({ fetch, attempts: 1 });
-  for (answer of [{ status: 201 }, { status: 422 }, { status: 500, headers: { "idempotency-status": "executed" } }])
-    for (const _ of [1, 2]) await send(URL, POST);
-  answer = undefined;
-  const { key } = await send(URL, POST).catch((error) => error);
-  answer = { status: 201 };
-  await send(URL, { ...POST, body: "101" });
-  await send(`${URL}2`, POST);
-  await send(URL, { ...POST, method: "PATCH" });
+  const keyOf = async (answer: ResponseInit | undefined, init: holdfast.IdempotentInit = {}, url = URL) => {
+    state.answer = answer;
+    await send(url, { ...POST, ...init }).catch(() => {});
+    return state.keys.at(-1);
+  };
+  return { keyOf, keys: state.keys };
+}
+const PAID = { status: 201 };
+
+test("only an equal request takes over a key without a final answer, once", async () => {
+  const { keyOf, keys } = scripted();
+  for (const final of [PAID, { status: 422 }, { status: 403 }]) assert.notEqual(await keyOf(final), await keyOf(final));
+  const failure = { status: 500, headers: { "idempotency-status": "executed", "idempotency-outcome": "unknown" } };
+  assert.equal(await keyOf(failure), await keyOf(PAID));
+  const lost = await keyOf(undefined);
+  for (const other of [{ body: "101" }, { method: "PATCH" }, { headers: { authorization: "bob" } }])
+    assert.notEqual(await keyOf(PAID, other), lost);
+  assert.notEqual(await keyOf(PAID, {}, `${URL}2`), lost);
+  assert.equal(await keyOf({ status: 503 }, { headers: { "x-request-id": "2" } }), lost);
+  await Promise.all([keyOf(PAID), keyOf(PAID)]);
+  assert.equal(keys.slice(-2).filter((key) => key === lost).length, 1);
   // This caller retries as it should, so the equal request after that is another order.
-  await send(URL, { ...POST, key });
-  await send(URL, POST);
-  answer = { status: 503 };
-  for (const _ of [1, 2]) await send(URL, { ...POST, body: new Blob(["1"]).stream(), duplex: "half" } as RequestInit);
-  assert.deepEqual(warnings(), []);
-  for (const _ of [1, 2, 3]) await send(URL, { ...POST, body: new Blob(["cents"]) });
-  assert.equal(new Set(keys.slice(-3)).size, 3);
-  assert.equal(warnings().length, 1);
-  for (const secret of ["secret", "cents", ...keys]) assert.ok(!warnings()[0]?.includes(secret));
+  const key = await keyOf(undefined);
+  await keyOf(PAID, { key });
+  assert.notEqual(await keyOf(PAID), key);
 });
 
-test("256 requests are remembered, and no body is read for a comparison before one fails", async (t) => {
-  const warnings = warningsOf(t);
-  let status = 201;
-  const send = createFetch({ fetch: async () => new Response(null, { status }), attempts: 1 });
+test("a form is compared by its fields, and a large body to its end", async () => {
+  const { keyOf } = scripted();
+  const form = (end: string) => {
+    const body = new FormData();
+    body.set("file", new Blob(["x".repeat(1_100_000), end]), "a.txt");
+    return { body };
+  };
+  const lost = await keyOf(undefined, form("a"));
+  assert.notEqual(await keyOf(PAID, form("b")), lost);
+  assert.equal(await keyOf(PAID, form("a")), lost);
+});
+
+test("256 requests are remembered for ten minutes, and no body is read for a comparison before one fails", async (t) => {
+  const { keyOf, keys } = scripted();
   const body = new Blob(["100"]);
   const reads = [t.mock.method(body, "slice"), t.mock.method(body, "arrayBuffer")];
-  await send(URL, { ...POST, body });
+  await keyOf(PAID, { body });
   assert.ok(reads.every(({ mock }) => mock.callCount() === 0));
-  status = 503;
-  for (let order = 0; order <= 256; order++) await send(`${URL}${order}`, POST);
-  status = 201;
-  await send(`${URL}0`, POST);
-  assert.equal(warnings().length, 0);
-  await send(`${URL}1`, POST);
-  assert.equal(warnings().length, 1);
+  for (let order = 0; order <= 256; order++) await keyOf({ status: 503 }, {}, `${URL}${order}`);
+  assert.notEqual(await keyOf(PAID, {}, `${URL}0`), keys[1]);
+  assert.equal(await keyOf(PAID, {}, `${URL}1`), keys[2]);
+  const later = Date.now() + 601_000;
+  t.mock.method(Date, "now", () => later);
+  assert.notEqual(await keyOf(PAID, {}, `${URL}2`), keys[3]);
 });
 
 test("the key can be read from the reason of an abort, unless that has ended several calls", async () => {

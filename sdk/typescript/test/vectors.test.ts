@@ -5,12 +5,15 @@ import { test } from "node:test";
 import type { Grant } from "../src/client/grant.js";
 import { Execution } from "../src/execution.js";
 import { admit, readKey } from "../src/http/admission.js";
+import { callerDigest, credentialsOf, hostNameOf, kindOfHeader } from "../src/http/caller.js";
+import { endingOf } from "../src/http/ending.js";
+import { STATUS_OF_CODE } from "../src/http/grpc-web.js";
 import { describedHeaders, marksOf, productOf, withMarks } from "../src/http/headers.js";
 import { keySourceOf } from "../src/http/key-source.js";
 import { problemResponse, refusalOfDenial } from "../src/http/refusals.js";
-import { dispositionOf, isFailure, resolveRules } from "../src/http/rules.js";
+import { resolveRules } from "../src/http/rules.js";
 import { decodeEnvelope, encodeOutcome, encodeResponse } from "../src/http/stored-response.js";
-import { Webhook, withWebhookDefaults } from "../src/http/webhook.js";
+import { withWebhookDefaults } from "../src/http/webhook.js";
 import {
   childKey,
   type Envelope,
@@ -26,7 +29,6 @@ import {
   uuidKey,
 } from "../src/index.js";
 import { formatTag, keyFromHeader, mintTag, partitionOf } from "../src/keys.js";
-import { compareMarks, ownerKey, receiverKey } from "../src/middleware/receivers.js";
 import { type Json, readJson, textOf } from "./support.js";
 
 const vectors = (name: string) => readJson(`sdk/conformance/vectors/${name}.json`);
@@ -152,40 +154,31 @@ test("admission", async () => {
   });
 });
 
-test("what becomes of each status", async () => {
-  await each(vectors("statuses").cases, ({ rules: given, ...ranges }) => {
-    const rules = rulesOf(given);
-    for (let status = 100; status < 600; status++) {
-      const holds = ranges[dispositionOf(status, rules)].some(([from, to]: Json) => from <= status && status <= to);
-      assert.ok(holds, `status ${status}`);
-    }
-  });
-});
-
 test("the ending of each status", async () => {
-  await each(vectors("endings").statuses, ({ rules: { severity, on_failure: onFailure, webhook }, ...ranges }) => {
-    const options = { severity, onFailure };
+  const { statuses, grpc_statuses } = vectors("endings");
+  await each(statuses, ({ rules: given, retry_after: hasRetryAfter, credentials: hasCredentials, ...ranges }) => {
+    const { on_failure: onFailure, on_lapse: onLapse, webhook, ...rest } = given;
+    const options = { ...rest, onFailure, onLapse };
     const rules = resolveRules(undefined, webhook ? withWebhookDefaults(options) : options, webhook);
     for (let status = 100; status < 600; status++) {
-      const disposition = dispositionOf(status, rules);
-      const hasFailed = disposition === "released" && isFailure(status, rules) && !rules.isFailureClean;
-      const holds = ranges[hasFailed ? "failed" : disposition].some(
-        ([from, to]: Json) => from <= status && status <= to,
-      );
+      const ending = endingOf({ status, hasRetryAfter, hasCredentials }, rules);
+      const holds = ranges[ending].some(([from, to]: Json) => from <= status && status <= to);
       assert.ok(holds, `status ${status}`);
     }
   });
+  assert.deepEqual(STATUS_OF_CODE, grpc_statuses);
 });
 
-test("receivers", async () => {
-  const { marks, comparisons, keys } = vectors("receivers");
-  await each(marks, ({ host, path, key, mark, ...webhook }) => {
-    const found = new Webhook(webhook).mark({ host, target: `${path}?try=2` }, key);
-    assert.equal(Buffer.from(found).toString("hex"), mark);
-  });
-  await each(comparisons, ({ mine, theirs, result }) => assert.equal(compareMarks(mine, theirs), result));
-  await each(keys, ({ scope, key, number, scoped, owner }) => {
-    assert.deepEqual([receiverKey(scope, key, number), ownerKey(scoped)], [scoped, owner]);
+test("callers", async () => {
+  const { cases, ...names } = vectors("callers");
+  for (const kind of ["secret", "identity", "neutral"])
+    await each(names[kind], (name) => assert.equal(kindOfHeader(name), kind));
+  await each(cases, ({ key, headers, has_credentials, caller, of_webhook }) => {
+    const [host, credentials] = [hostNameOf(headers), credentialsOf(headers)];
+    assert.deepEqual(
+      [credentials !== "", callerDigest(key, host, credentials), callerDigest(key, host, "")],
+      [has_credentials, caller, of_webhook],
+    );
   });
 });
 

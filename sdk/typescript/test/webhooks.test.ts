@@ -40,26 +40,36 @@ async function delivery(sender: Sender, id: string, { secret = secrets[0], ageS 
 async function gateway(sender: Sender, handler: Handler): Promise<string> {
   const upstream = await serve(async (req, res) => res.writeHead(await handler(await text(req))).end());
   const folder = temporaryFolder();
+  const route = (path: string) => `
+    [[route]]
+    path = "${path}"
+    endpoint = "POST ${path}"
+    upstream = ["http://${upstream}"]
+    wait = "0ms"
+    repeatable = true
+    webhook = { sender = "${sender}", secret_file = "${folder}/secrets" }`;
   const settings = `
     listen = "127.0.0.1:0"
     admin_listen = "127.0.0.1:0"
     nodes = ["${store.address}"]
     tenant = "default"
-    [[route]]
-    path = "/{*rest}"
-    upstream = ["http://${upstream}"]
-    wait = "0ms"
-    webhook = { sender = "${sender}", secret_file = "${folder}/secrets" }`;
+    ${route("/hook")}
+    ${route("/other")}`;
   writeFileSync(join(folder, "secrets"), `${secrets.join("\n")}\n`, { mode: 0o600 });
   writeFileSync(join(folder, "gateway.toml"), settings);
   const { match } = await start(storeBinary(), ["gateway", "--config", "gateway.toml"], /serves .* on (\S+)\n/, folder);
   return match[1] as string;
 }
 
+const nameOf = (request: Json) => `POST /${(request.url ?? request.req.url).split("/").at(-1)}`;
 const receivers: Record<string, typeof gateway> = { gateway };
 for (const [name, service] of Object.entries(SERVICES))
   receivers[name] = (sender, handler) =>
-    service(client, handler, { webhook: { sender, secrets }, rules: { waitMs: 0 } });
+    service(client, handler, {
+      endpoint: nameOf,
+      webhook: { sender, secrets },
+      rules: { waitMs: 0, repeatable: true },
+    });
 
 for (const [name, receiver] of Object.entries(receivers)) {
   for (const sender of SENDERS) {
@@ -100,13 +110,18 @@ for (const [name, receiver] of Object.entries(receivers)) {
 }
 
 const webhook = { sender: "github", secrets } as const;
+const endpoint = "github";
 
 for (const [name, service] of Object.entries(SERVICES)) {
   test(`${name}: signatures count at every stage, and only over a whole body`, async () => {
     for (const stage of ["off", "observe"] as const) {
       const genuine = await delivery("github", newKey());
       const rules = { stage, maxRequestBytes: Buffer.byteLength(genuine.body) };
-      const address = await service(client, (body) => (body === genuine.body ? 200 : 500), { webhook, rules });
+      const address = await service(client, (body) => (body === genuine.body ? 200 : 500), {
+        endpoint,
+        webhook,
+        rules,
+      });
       assert.equal(await resultOf(address, genuine), "passed");
       for (const body of ["{}", `${genuine.body} `])
         assert.equal(await resultOf(address, { ...genuine, body }), "signature-invalid");
@@ -123,7 +138,7 @@ for (const [name, service] of Object.entries(SERVICES)) {
 
   test(`${name}: a key for earlier middleware does not lead past that of a webhook`, async () => {
     let runs = 0;
-    const address = await service(client, () => ++runs && 200, {}, { webhook });
+    const address = await service(client, () => ++runs && 200, {}, { endpoint, webhook });
     const { body, headers } = await delivery("github", newKey());
     const send = (body: string) => resultOf(address, { body, headers: { ...headers, "idempotency-key": newKey() } });
     assert.deepEqual([await send("{}"), runs], ["signature-invalid", 0]);
@@ -136,7 +151,9 @@ test("behind a parser, the bytes are needed", async () => {
   const keeping = express.json({ verify: (req, _res, rawBody) => Object.assign(req, { rawBody }) });
   const results = [];
   for (const parser of [express.json(), keeping, express.raw({ type: "*/*" })]) {
-    const address = await serve(express().use(parser, idempotency(client, { webhook }), (_req, res) => res.end()));
+    const address = await serve(
+      express().use(parser, idempotency(client, { endpoint, webhook }), (_req, res) => res.end()),
+    );
     const { body, headers } = await delivery("github", newKey(), { note: "" });
     results.push(await resultOf(address, { body, headers: { ...headers, "content-type": "application/json" } }));
   }
@@ -150,6 +167,10 @@ test("options under which anybody could sign are refused", () => {
     { sender: "other" },
   ];
   for (const change of changes)
-    assert.throws(() => idempotency(client, { webhook: { ...webhook, ...change } }), /webhook/);
+    assert.throws(() => idempotency(client, { endpoint, webhook: { ...webhook, ...change } }), /webhook/);
   assert.throws(() => idempotency(client, { webhook, key: { header: "x-id" } }), /omit key/);
+});
+
+test("a signed webhook without a name does not start", () => {
+  assert.throws(() => idempotency(client, { webhook }), /needs an endpoint.*keeps its present name/);
 });

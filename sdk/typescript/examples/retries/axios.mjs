@@ -21,6 +21,8 @@ axiosRetry(api, {
   retryCondition(error) {
     if (!error.response) return !axios.isCancel(error);
     const { status, headers } = error.response;
+    // A stored failure is final: every retry would get it again.
+    if (headers.get("Stripe-Should-Retry") === "false") return false;
     // A 409 with Retry-After says that an earlier try is still running.
     return [408, 429, 500, 502, 503, 504].includes(status) || (status === 409 && headers.has("Retry-After"));
   },

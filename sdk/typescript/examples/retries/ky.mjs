@@ -20,10 +20,12 @@ export const api = ky.create({
     retryOnTimeout: true,
     statusCodes: [408, 409, 429, 500, 502, 503, 504],
     afterStatusCodes: [409, 429, 503],
-    // A 409 with Retry-After says that an earlier try is still running. Any other one is not repeated.
+    // A stored failure is final. A 409 with Retry-After says that an earlier try is still running.
     shouldRetry({ error }) {
-      const isConflict = error instanceof HTTPError && error.response.status === 409;
-      return isConflict && !error.response.headers.has("Retry-After") ? false : undefined;
+      if (!(error instanceof HTTPError)) return undefined;
+      const { status, headers } = error.response;
+      const isFinal = headers.get("Stripe-Should-Retry") === "false" || (status === 409 && !headers.has("Retry-After"));
+      return isFinal ? false : undefined;
     },
   },
 });

@@ -5,7 +5,7 @@ import { isFinal, newKey } from "holdfast-client/fetch";
 import { Queue } from "workbox-background-sync";
 
 /** Less than the endpoint's retention: after that the store has forgotten the key, and would execute it as new. */
-const MAX_AGE_MS = 24 * 3_600_000;
+const MAX_AGE_MS = 23 * 3_600_000;
 
 // Workbox would drop an old order without a word, so `replay` applies the age limit.
 const queue = new Queue("orders", { onSync: replay, maxRetentionTime: Number.POSITIVE_INFINITY });
@@ -31,9 +31,15 @@ async function replay({ queue }) {
     const response = Date.now() - timestamp > MAX_AGE_MS ? undefined : await fetch(request);
     // After an error the browser tries again later. The orders behind this one wait.
     if (response && !(await isFinal(response))) throw new Error(`the order stays queued after a ${response.status}`);
-    await report(request.headers.get("idempotency-key"), response?.status ?? "unconfirmed");
+    await report(request.headers.get("idempotency-key"), (await mayBePaid(response)) ? "unconfirmed" : response.status);
     await queue.shiftRequest();
   }
+}
+
+/** Whether the user has to look the order up, because no further send can show what became of it. */
+async function mayBePaid(response) {
+  if (!response || response.headers.get("idempotency-outcome") === "unknown") return true;
+  return response.status === 409 && (await response.json().catch(() => ({}))).code === "other-caller";
 }
 
 /** Tells the pages that are open. Store the result too, if the user has to see it later. */

@@ -72,11 +72,18 @@ for (const [name, order] of Object.entries({ withPrisma, withDrizzle })) {
   });
 
   test(`${name}: a stalled transaction is ended, and the receipt is read`, async () => {
-    await run(newKey(), async (execution) => {
-      await assert.rejects(order(execution, () => order(execution)));
-      assert.deepEqual(await idsOf(execution.key), [await order(execution, crash)]);
+    const execution = await abandoned((execution) => assert.rejects(order(execution, () => order(execution))));
+    assert.equal(await recover(execution), "completed");
+    assert.deepEqual([(await run(execution.key, crash)).value], await idsOf(execution.key));
+  });
+
+  test(`${name}: a second transaction is an error, and is not skipped`, async () => {
+    const key = newKey();
+    await run(key, async (execution) => {
+      await order(execution);
+      await assert.rejects(order(execution), /has one receipt/);
     });
-    assert.match(logged.splice(0).join("\n"), /^a second transaction.*$/);
+    assert.equal((await idsOf(key)).length, 1);
   });
 }
 

@@ -1,7 +1,8 @@
 // The processor for BullMQ. It imports nothing of BullMQ, which recognizes its own errors by their names.
 
 import type { Client, KeyedOptions } from "../client/client.js";
-import { NoResultError } from "../client/job.js";
+import { HELD_ADVICE, NoResultError } from "../client/job.js";
+import { checkEager } from "../client/results.js";
 import type { Execution } from "../execution.js";
 import { keyFromParts } from "../keys.js";
 
@@ -28,7 +29,8 @@ export interface ProcessorOptions<Job> extends KeyedOptions<[job: Job]> {
 
 /**
  * Returns a processor that calls `handler` once for a key, which begins with the names of the queue and of the job. A
- * job that has to wait is delayed, and keeps its attempts. An exception of the handler, except `NotNow`, uses one.
+ * job that has to wait is delayed, and keeps its attempts. After an exception of the handler, except `NotNow`, the key is
+ * held and the job fails at once. If the work is `repeatable`, the exception uses one attempt instead.
  *
  * @example new Worker("orders", processor(client, { endpoint: "charge", key: (job) => job.data.id }, charge), options);
  */
@@ -39,6 +41,7 @@ export function processor<Job extends QueueJob, Value>(
 ): (job: Job, token?: string, signal?: AbortSignal) => Promise<Value | undefined> {
   if (typeof client?.consume !== "function" || typeof options?.key !== "function" || typeof handler !== "function")
     throw new TypeError("an argument is missing: write processor(client, { key: (job) => job.data.id }, handler)");
+  checkEager(handler);
   const { key: partsOf, payload = (job) => job.data, sharedKeys, ...rest } = options;
   const keyOf = (job: Job) => {
     try {
@@ -77,7 +80,8 @@ export function processor<Job extends QueueJob, Value>(
     }
     if (decision.action === "acknowledge") return decision.value;
     const { reason, error } = decision;
-    if (decision.action === "dead_letter") throw namedError("UnrecoverableError", error);
+    if (decision.action === "dead_letter")
+      throw reason === "handler_failed" ? heldError(error) : namedError("UnrecoverableError", error);
     if (reason === "handler_failed") throw error;
     if (reason === "store_failed" || reason === "outcome_unknown")
       client.log("a job is delayed", { queue: job.queueName, reason, error: `${error}` });
@@ -87,6 +91,13 @@ export function processor<Job extends QueueJob, Value>(
     });
     throw namedError("DelayedError", error);
   };
+}
+
+/** A job that its handler has moved cannot fail any more. It does when it is delivered again, with the same advice. */
+function heldError(cause: unknown): unknown {
+  if (POSTPONING_ERRORS.includes((cause as Error | undefined)?.name ?? "")) return cause;
+  const message = `${cause}. The job may have had its effect, so it is not retried. ${HELD_ADVICE}`;
+  return Object.assign(namedError("UnrecoverableError", cause), { message });
 }
 
 function namedError(name: string, cause: unknown): Error {

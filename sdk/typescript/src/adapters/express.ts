@@ -66,9 +66,9 @@ export function idempotency<Request extends IncomingMessage = IncomingMessage>(
 }
 
 /**
- * An error handler that lets the key of a failed request lapse, and passes the error on. Mount it before your own error
- * handlers: without it their 500 counts like any other failure, and their 429 after `next(error)` lets the retry run
- * without a flag. Errors that no handler answers are noticed without it.
+ * An error handler that shows an error to the middleware, and passes it on. Mount it before your own error handlers, so
+ * that a provider's 429 which reaches them by `next(error)` counts as a failure. Errors that no handler answers are
+ * noticed without it.
  */
 export function noteError(error: unknown, req: IncomingMessage, _res: ServerResponse, next: Next): void {
   const held = exchanges.get(req)?.fail(error);

@@ -46,6 +46,7 @@ export function idempotency(client: StoreClient, options: MiddlewareOptions<Fast
           body = readAhead(payload);
           return tapFlowing(payload, sink);
         },
+        unreadBody: () => body,
         earlierHeaders: () => reply.getHeaders() as OutgoingHttpHeaders,
         next: () => done(null, body),
         handlersAwaitResponses: true,

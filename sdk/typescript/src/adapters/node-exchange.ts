@@ -8,8 +8,9 @@ import { MAX_BODY_BYTES } from "../http/rules.js";
 import type { WholeResponse } from "../http/stored-response.js";
 import type { Log } from "../log.js";
 import type { Exchange, HeldResponse, RunningWork, Sink, TapEnd, Upload } from "../middleware/exchange.js";
-import { toBytes } from "../platform/bytes.js";
-import { deferred } from "../platform/timers.js";
+import { hex, toBytes } from "../platform/bytes.js";
+import { createSha256, sha256 } from "../platform/sha256.js";
+import { type Deferred, deferred } from "../platform/timers.js";
 import { lateResponse } from "./late-response.js";
 import { ResponseCapture, sendWhole } from "./node-response.js";
 import { NodeUpload } from "./node-upload.js";
@@ -25,6 +26,8 @@ export interface NodeFramework<Request> {
   log: Log;
   isBodyConsumed(): boolean;
   tapBody(sink: Sink): Promise<TapEnd>;
+  /** The stream from which the application reads the body, if that is not `req`. */
+  unreadBody?(): Readable;
   /** The response headers that earlier middleware has set. */
   earlierHeaders(): OutgoingHttpHeaders;
   /** Calls the rest of the application. */
@@ -52,7 +55,7 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   /** Stands for a body that was read before the middleware. */
   #parsedBody: Uint8Array | undefined;
   #runningHandlers = 0;
-  #onHandlersEnded: (() => void) | undefined;
+  #handlersEnded: Deferred<void> | undefined;
 
   constructor(framework: NodeFramework<Request>) {
     const { req, res } = framework;
@@ -116,7 +119,16 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   }
 
   watchUpload(): Upload {
-    return new NodeUpload(this.#framework.req);
+    const hashing = this.#hashBody();
+    const upload = new NodeUpload(this.#framework.req);
+    void hashing.then((digest) => Object.assign(upload, { sha256: digest }));
+    return upload;
+  }
+
+  digestBody(): Promise<string | undefined> {
+    const hashing = this.#hashBody();
+    (this.#framework.unreadBody?.() ?? this.#framework.req).resume();
+    return hashing;
   }
 
   pass(): void {
@@ -142,8 +154,14 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   beginHandler(): () => void {
     this.#runningHandlers++;
     return () => {
-      if (--this.#runningHandlers === 0) this.#onHandlersEnded?.();
+      if (--this.#runningHandlers === 0) this.#handlersEnded?.resolve();
     };
+  }
+
+  async handlersEnded(): Promise<void> {
+    if (this.#runningHandlers === 0) return;
+    this.#handlersEnded = deferred();
+    await this.#handlersEnded.promise;
   }
 
   async runningWork(): Promise<RunningWork | undefined> {
@@ -154,10 +172,8 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     const isRunning = this.#runningHandlers > 0 && (capture.isFromError || !handlersAwaitResponses);
     // `connect-timeout` sets this member.
     if (!isRunning && (req as { timedout?: unknown }).timedout !== true) return undefined;
-    const ended = deferred();
-    this.#onHandlersEnded = ended.resolve;
     const late = Promise.all([capture.released.promise, this.#gone.promise]).then(() => lateResponse(res));
-    return { ended: isRunning ? ended.promise : undefined, late };
+    return { ended: isRunning ? this.handlersEnded() : undefined, late };
   }
 
   respond(response: WholeResponse): Promise<void> {
@@ -194,9 +210,20 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     if (this.#capture?.status === 0) this.#capture.thrown ??= error;
   }
 
-  /** Records an exception of a handler, if it came after the end of its response. */
+  /** Records an exception of a handler, if it came after the head of its response. */
   failLate(): void {
     this.#capture?.failLate();
+  }
+
+  async #hashBody(): Promise<string | undefined> {
+    if (this.#parsedBody) return hex(sha256(this.#parsedBody));
+    const { req, unreadBody } = this.#framework;
+    const body = unreadBody?.() ?? req;
+    const found = await hashArriving(body);
+    // HTTP/2 ends a body that was cut like a whole one. With the digest of a part, the retry would get `key-reused`.
+    const length = body === req ? req.headers["content-length"] : undefined;
+    const isWhole = length === undefined ? req.httpVersionMajor === 1 || !req.aborted : found?.bytes === Number(length);
+    return isWhole ? found?.sha256 : undefined;
   }
 
   #callApplication(): void {
@@ -242,6 +269,35 @@ export function tapIncoming(req: IncomingMessage, sink: Sink): Promise<TapEnd> {
       return push.call(req, chunk, encoding) || req.push !== push;
     };
     req._read(0);
+  });
+}
+
+/**
+ * Hashes a stream of which nothing was read yet, and reads nothing ahead. It sees the bytes as they are pushed, because
+ * the application may have them decoded. `undefined` if the stream breaks off.
+ */
+function hashArriving(stream: Readable): Promise<{ sha256: string; bytes: number } | undefined> {
+  return new Promise((resolve) => {
+    const hash = createSha256();
+    let [bytes, hasEnded] = [0, false];
+    const add = (chunk: Uint8Array | null) => {
+      if (hasEnded) return;
+      hasEnded = chunk === null;
+      bytes += chunk?.length ?? 0;
+      if (chunk) hash.update(chunk);
+      else resolve({ sha256: hex(hash.digest()), bytes });
+    };
+    if (stream.destroyed) return resolve(undefined);
+    const buffered: Buffer | null = stream.readableLength > 0 ? stream.read() : null;
+    if (buffered) putBack(stream, buffered);
+    if (buffered) add(buffered);
+    // No public member says that the last byte has been pushed.
+    if (Reflect.get(stream, "_readableState")?.ended) return add(null);
+    const { push } = stream;
+    stream.once("close", () => resolve(undefined)).push = (chunk, encoding) => {
+      add(typeof chunk === "string" ? Buffer.from(chunk, encoding) : chunk);
+      return push.call(stream, chunk, encoding);
+    };
   });
 }
 

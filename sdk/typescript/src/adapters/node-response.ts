@@ -8,7 +8,7 @@ import { withoutCookies } from "../http/cookies.js";
 import type { Marks } from "../http/headers.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import type { WholeResponse } from "../http/stored-response.js";
-import type { HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
+import type { BodyEnd, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
 import { deferred } from "../platform/timers.js";
 
 type Method = (...args: unknown[]) => unknown;
@@ -48,6 +48,8 @@ export class ResponseCapture implements HeldResponse {
   readonly begun = deferred<HeldResponse | undefined>();
   /** Resolves when the response is no longer held back. */
   readonly released = deferred();
+  readonly #bodyEnd = deferred<BodyEnd>();
+  readonly bodyEnd = this.#bodyEnd.promise;
   readonly #res: Response;
   readonly #before: OutgoingHttpHeaders;
   readonly #original = {} as Record<Patched, Method>;
@@ -64,6 +66,10 @@ export class ResponseCapture implements HeldResponse {
   #isFlushed = false;
   #isCloseDeferred = false;
   #hasFailedLate = false;
+  /** The handler threw between the head and the end. An error handler may still end the body. */
+  #hasThrown = false;
+  /** The listeners for the caller's departure have run. */
+  #hasOutlivedCaller = false;
   #onLateFailure: (() => void) | undefined;
   #onLateCookie: (() => void) | undefined;
   /** The async context in which the application responded. Listeners of `finish` expect it. */
@@ -118,12 +124,12 @@ export class ResponseCapture implements HeldResponse {
   tapBody(sink: Sink): Promise<TapEnd> {
     return new Promise((resolve) => {
       if (!this.#chunks.every((chunk) => sink(chunk))) resolve("stopped");
-      else if (this.#end) resolve(this.#end);
+      else if (this.#end) resolve(this.#hasThrown ? "broken" : this.#end);
       else this.#tap = { sink, resolve };
     });
   }
 
-  async forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<boolean> {
+  async forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<void> {
     const [res, chunks] = [this.#res, this.#chunks];
     this.#release("passing");
     this.#observer = observer;
@@ -140,7 +146,7 @@ export class ResponseCapture implements HeldResponse {
     }
     this.#emitDeferredClose();
     await this.#gone;
-    return this.#end === "ended";
+    if (!this.#end) setImmediate(() => (this.#hasOutlivedCaller = true));
   }
 
   /** Sends another response, and drops what the application has written and still writes. */
@@ -163,8 +169,12 @@ export class ResponseCapture implements HeldResponse {
     if (this.#mode === "holding") this.#setEnd("broken");
   }
 
-  /** Records an exception of the application, if it came after the end of the response. */
+  /** Records an exception of the application, if it came after the head of the response. */
   failLate(): void {
+    if (this.status !== 0 && !this.#end) {
+      this.#hasThrown = true;
+      this.#bodyEnd.resolve(this.#isCallerGone() ? "dropped" : "broken");
+    }
     if (this.#end !== "ended" || this.#hasFailedLate) return;
     this.#hasFailedLate = true;
     this.#onLateFailure?.();
@@ -179,7 +189,8 @@ export class ResponseCapture implements HeldResponse {
       if (this.#mode === "holding") return holding(...args);
       if (this.#mode === "discarding" && isBody) return name === "write" || this.#res;
       if (isBody && this.#observer) this.#observer(chunkOf(args));
-      if (name === "end") this.#end ??= "ended";
+      if (name === "end") this.#endPassing();
+      if (name === "destroy") this.#bodyEnd.resolve(this.#isCallerGone() ? "dropped" : "broken");
       return original(...args);
     };
   }
@@ -263,7 +274,18 @@ export class ResponseCapture implements HeldResponse {
 
   #setEnd(end: "ended" | "broken"): void {
     this.#end ??= end;
-    this.#tap?.resolve(this.#end);
+    this.#tap?.resolve(this.#hasThrown ? "broken" : this.#end);
+    this.#bodyEnd.resolve(this.#end);
+  }
+
+  /** A handler that ends the body in its listener for `close` has cancelled its work, and not finished it. */
+  #endPassing(): void {
+    this.#end ??= "ended";
+    this.#bodyEnd.resolve(this.#isCallerGone() && !this.#hasOutlivedCaller ? "dropped" : "ended");
+  }
+
+  #isCallerGone(): boolean {
+    return this.#isCloseDeferred || this.#res.destroyed || this.#res.req?.socket?.destroyed === true;
   }
 
   #release(mode: "passing" | "replacing"): void {

@@ -6,10 +6,11 @@ import { withoutCookies } from "../http/cookies.js";
 import { type Marks, valuesOf, withMarks } from "../http/headers.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import { toResponse, type WholeResponse } from "../http/stored-response.js";
-import type { Exchange, HeldResponse, Sink, TapEnd, Upload } from "../middleware/exchange.js";
-import { concat, toBytes } from "../platform/bytes.js";
+import type { BodyEnd, Exchange, HeldResponse, Sink, TapEnd, Upload } from "../middleware/exchange.js";
+import { concat, hex, toBytes } from "../platform/bytes.js";
+import { sha256 } from "../platform/sha256.js";
 import { deferred, sleep } from "../platform/timers.js";
-import { cloneOf, WebUpload } from "./web-upload.js";
+import { cloneOf, digestOf, WebUpload } from "./web-upload.js";
 
 /** What differs between frameworks. */
 export interface WebFramework<Subject> {
@@ -31,13 +32,14 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
   readonly method: string;
   readonly host: string;
   readonly target: string;
-  hasThrownResponse = false;
+  hasThrown = false;
   readonly headers: HeaderLines;
   readonly rightOrder: string;
   /** The response for the caller, or the exception of the application. `isOwn`: it is not the application's. */
   readonly result = deferred<{ response: Response; isOwn?: boolean } | Promise<never>>();
   readonly #framework: WebFramework<Subject>;
   #held: HeldWebResponse | undefined;
+  #exception: unknown;
 
   constructor(framework: WebFramework<Subject>) {
     const { raw } = framework;
@@ -87,7 +89,16 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
 
   watchUpload(): Upload {
     const { raw, keptBody } = this.#framework;
-    return keptBody ? { hasFailed: false } : new WebUpload(raw);
+    if (!keptBody) return new WebUpload(raw);
+    const upload = { hasFailed: false };
+    void this.digestBody().then((digest) => Object.assign(upload, { sha256: digest }));
+    return upload;
+  }
+
+  async digestBody(): Promise<string | undefined> {
+    const { raw, keptBody } = this.#framework;
+    // `tapBody` has read that copy, so it cannot fail.
+    return keptBody ? hex(sha256(new Uint8Array(await keptBody()))) : digestOf(raw);
   }
 
   pass(): void {
@@ -96,18 +107,28 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
 
   async execute(execution: Execution | undefined): Promise<HeldResponse | undefined> {
     attachExecution(execution, this.request, this.#framework.raw);
+    const { signal } = this.#framework.raw;
     try {
       const answer = await runInScope(execution && { execution }, () => this.#framework.next());
       const { response, isFromError = false, thrown, earlier } = answer;
       const send = (marked: Response) => this.result.resolve({ response: marked });
-      const { signal } = this.#framework.raw;
       this.#held = new HeldWebResponse(response, { isFromError, thrown, earlier, send, signal });
-      return this.#held;
     } catch (error) {
-      this.hasThrownResponse = isThrownResponse(error);
-      this.fail(error);
-      return undefined;
+      this.#exception = error;
+      // The framework gets the exception unchanged, once the response that it will make of it is stored.
+      const reading = responseOfThrown(error);
+      if (!execution) this.rethrow();
+      const response = await reading;
+      const surroundings = { isFromError: false, thrown: undefined, earlier: undefined, signal };
+      this.#held = response && new HeldWebResponse(response, { ...surroundings, send: () => this.rethrow() });
+      // A handler that was cancelled with its request has not failed.
+      this.hasThrown = !response && !(signal.aborted && error === signal.reason);
     }
+    return this.#held;
+  }
+
+  rethrow(): void {
+    this.fail(this.#exception);
   }
 
   async respond(response: WholeResponse): Promise<void> {
@@ -142,6 +163,8 @@ class HeldWebResponse implements HeldResponse {
   readonly headers: HeaderLines;
   readonly isFromError: boolean;
   readonly thrown: unknown;
+  readonly #bodyEnd = deferred<BodyEnd>();
+  readonly bodyEnd = this.#bodyEnd.promise;
   readonly #response: Response;
   readonly #surroundings: Surroundings;
   #reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
@@ -182,9 +205,9 @@ class HeldWebResponse implements HeldResponse {
     }
   }
 
-  async forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<boolean> {
+  async forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<void> {
     try {
-      return await this.#forwardCopy(marks, observer);
+      this.#bodyEnd.resolve(await this.#forwardCopy(marks, observer));
     } finally {
       // If no copy was sent, the server gets the response as without the middleware.
       this.#surroundings.send(this.#response);
@@ -196,13 +219,13 @@ class HeldWebResponse implements HeldResponse {
     (this.#reader ?? this.#response.body)?.cancel(reason).catch(() => {});
   }
 
-  async #forwardCopy(marks: Marks, observer: ((chunk: Uint8Array) => void) | undefined): Promise<boolean> {
+  async #forwardCopy(marks: Marks, observer: ((chunk: Uint8Array) => void) | undefined): Promise<BodyEnd> {
     const response = this.#response;
     const { send } = this.#surroundings;
     this.#isForwarded = true;
     // An upgrade cannot be copied, nor a body that something else has read. An observed response need not be.
     const isTaken = !this.#reader && response.bodyUsed;
-    if (this.status < 200 || isTaken || Object.keys(marks).length === 0) return false;
+    if (this.status < 200 || isTaken || Object.keys(marks).length === 0) return "broken";
     const head = {
       status: this.status,
       statusText: response.statusText,
@@ -210,9 +233,9 @@ class HeldWebResponse implements HeldResponse {
     };
     if (this.#isWhole || !response.body) {
       send(toResponse(head, response.body && concat(this.#chunks)));
-      return true;
+      return "ended";
     }
-    const ended = deferred<boolean>();
+    const ended = deferred<BodyEnd>();
     send(toResponse(head, this.#stream(observer, ended.resolve)));
     return ended.promise;
   }
@@ -227,10 +250,10 @@ class HeldWebResponse implements HeldResponse {
   /** The body from its beginning. A server need not read or cancel a body whose caller has gone, so this does. */
   #stream(
     observer: ((chunk: Uint8Array) => void) | undefined,
-    end: (isWhole: boolean) => void,
+    end: (how: BodyEnd) => void,
   ): ReadableStream<Uint8Array> {
     const cancel = (reason?: unknown) => {
-      end(false);
+      end("dropped");
       this.cancel(reason);
     };
     const { signal } = this.#surroundings;
@@ -247,10 +270,10 @@ class HeldWebResponse implements HeldResponse {
         }
         hasBegun = true;
         if (chunk) observer?.(chunk);
-        else end(true);
+        else end("ended");
         return chunk ? controller.enqueue(chunk) : controller.close();
       } catch (error) {
-        end(false);
+        end("broken");
         // The server writes what it has read before it gets the error, so the caller has the partial body.
         if (hasBegun) await sleep(0);
         throw error;
@@ -261,7 +284,15 @@ class HeldWebResponse implements HeldResponse {
 }
 
 /** React Router throws a `Response`, and Next.js 14 a digest. A response with a URL is that of a failed `fetch`. */
-function isThrownResponse(thrown: unknown): boolean {
-  if (thrown instanceof Response) return thrown.url === "" && thrown.status < 500 && thrown.status !== 408;
-  return (thrown as { digest?: unknown } | undefined)?.digest === "NEXT_NOT_FOUND";
+async function responseOfThrown(thrown: unknown): Promise<Response | undefined> {
+  if ((thrown as { digest?: unknown } | undefined)?.digest === "NEXT_NOT_FOUND")
+    return new Response(null, { status: 404 });
+  if (!(thrown instanceof Response) || thrown.url !== "") return undefined;
+  try {
+    const head = { status: thrown.status, headers: [...thrown.headers] };
+    return toResponse(head, thrown.body && new Uint8Array(await thrown.clone().arrayBuffer()));
+  } catch {
+    // Its body is used or broken, so the framework cannot send it either.
+    return undefined;
+  }
 }

@@ -3,6 +3,8 @@
 
 import type { Upload } from "../middleware/exchange.js";
 import { IS_NODE } from "../platform/builtins.js";
+import { hex } from "../platform/bytes.js";
+import { createSha256 } from "../platform/sha256.js";
 
 const WHOLE_READS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text"];
 
@@ -15,8 +17,24 @@ export function cloneOf(request: Request): Request {
   return clone;
 }
 
+/** Reads the body of a request, and returns its SHA-256; `undefined` if it breaks off. */
+export async function digestOf(request: Request): Promise<string | undefined> {
+  const [hash, reader] = [createSha256(), request.body?.getReader()];
+  let bytes = 0;
+  try {
+    for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
+      hash.update(read.value);
+      bytes += read.value.length;
+    }
+  } catch {
+    return undefined;
+  }
+  return mayBeCut(request, bytes) ? undefined : hex(hash.digest());
+}
+
 export class WebUpload implements Upload {
   hasFailed = false;
+  sha256: string | undefined;
 
   constructor(request: Request) {
     const { body } = request;
@@ -47,25 +65,34 @@ export class WebUpload implements Upload {
     }
   }
 
-  #watched(body: ReadableStream<Uint8Array>, { headers, signal }: Request): ReadableStream<Uint8Array<ArrayBuffer>> {
+  #watched(body: ReadableStream<Uint8Array>, request: Request): ReadableStream<Uint8Array<ArrayBuffer>> {
     const type = isByteStream(body) ? { type: "bytes" } : {};
     const reader = body.getReader();
-    let missingBytes = Number(headers.get("content-length"));
+    const hash = createSha256();
+    let bytes = 0;
     const pull = async (controller: ReadableByteStreamController) => {
       const { done, value } = await reader.read().catch((error) => {
         this.hasFailed = true;
         throw error;
       });
-      missingBytes -= value?.length ?? 0;
-      if (!done) return controller.enqueue(value as Uint8Array<ArrayBuffer>);
-      // A server may end the body of a caller who has gone like a whole one.
-      this.hasFailed ||= missingBytes > 0 && signal.aborted;
+      if (!done) {
+        hash.update(value);
+        bytes += value.length;
+        return controller.enqueue(value as Uint8Array<ArrayBuffer>);
+      }
+      if (mayBeCut(request, bytes)) this.hasFailed ||= request.headers.has("content-length");
+      else this.sha256 = hex(hash.digest());
       controller.close();
       controller.byobRequest?.respond(0);
     };
     const cancel = (reason: unknown) => reader.cancel(reason);
     return new ReadableStream({ ...type, pull, cancel } as UnderlyingByteSource, { highWaterMark: 0 });
   }
+}
+
+/** A server may end the body of a caller who has gone like a whole one. */
+function mayBeCut({ headers, signal }: Request, bytes: number): boolean {
+  return signal.aborted && bytes < Number(headers.get("content-length") ?? Number.POSITIVE_INFINITY);
 }
 
 /** Only such a stream can be read into a buffer of the application. */

@@ -1,21 +1,16 @@
 // The client: the calls of the store, and the procedures that are built from them for jobs and workers.
 
 import { type Execution, runInScope } from "../execution.js";
-import { CHANGES_KEYS } from "../http/key-advice.js";
 import { KeyError, type KeyPart, keyFromParts, parseKey } from "../keys.js";
-import { warnOnce } from "../log.js";
 import type { Saga } from "../saga/saga.js";
 import { NotNow } from "../saga/signals.js";
 import { type Decision, decisionAfterHandler, decisionBeforeHandler } from "./decision.js";
+import { Definitions } from "./definitions.js";
 import { HoldfastError } from "./errors.js";
 import { execute, NoResultError, type RunOptions, runJob, type SagaRan, UNAVAILABLE } from "./job.js";
-import { decodeResult, encodeResult } from "./results.js";
+import { checkEager, checkFinished, decodeResult, encodeResult } from "./results.js";
 import { StoreClient } from "./store-client.js";
 import type { Conflict } from "./types.js";
-
-/** Names may be made at run time. Those beyond this number are not checked. */
-const MAX_CHECKED_NAMES = 4096;
-const SAME_NAME = `two functions have one name, so only one of them runs for a key: rename one if it has another effect. A new name ${CHANGES_KEYS}`;
 
 /** The result of a job. */
 export interface Ran<Value> {
@@ -53,19 +48,19 @@ export interface Compensation {
  * @example const client = new Client({ nodes: ["127.0.0.1:7400"] });
  */
 export class Client extends StoreClient {
-  /** The source of the first function of each tenant and name. */
-  readonly #functions = new Map<string, string>();
+  readonly #definitions = new Definitions();
 
   /**
    * Executes `effect` once for a key, for jobs and queues: reserves, starts, extends the lease, and stores the result.
-   * If the effect throws `NotNow` or has chosen `released`, the key is released; after any other exception it lapses.
-   * Both are thrown on. The `NotNow` of a job within the effect releases only the inner key. The options `releaseFor`
+   * If the effect throws `NotNow` or has chosen `released`, the key is released; after any other exception it is held,
+   * unless the work is `repeatable`. Both are thrown on. The `NotNow` of a job within the effect releases only the inner key. The options `releaseFor`
    * and `lapseFor` name further errors after which a retry need not wait.
    *
    * @param request A JSON value that describes the job. The same key with another one is a `mismatch`.
    * @param effect Returns a JSON value, which may contain BigInts, Maps and Sets. Every call gets it as it is stored.
    * A result that cannot be stored goes to the first caller alone.
    * @throws {NoResultError | HoldfastError} The effect was not called.
+   * @throws {TypeError} If `request` has data that JSON does not show, or the result has yet to do its work.
    */
   async run<Value>(
     key: string,
@@ -73,9 +68,10 @@ export class Client extends StoreClient {
     effect: (execution: Execution) => Value | Promise<Value>,
     options: RunOptions = {},
   ): Promise<Ran<Value>> {
+    checkEager(effect);
     let result!: Value;
     const { status, response } = await runJob(this, key, request, options, async (execution) => {
-      result = await effect(execution);
+      result = checkFinished(await effect(execution));
       if (execution.chosen?.disposition === "released") throw new NotNow();
       if (execution.chosen?.disposition === "lapses") throw new Error("the effect has let its key lapse");
       try {
@@ -97,7 +93,7 @@ export class Client extends StoreClient {
 
   /**
    * Like {@link run}, for a message of a queue: returns what to do with the message, and by default does not wait for
-   * another attempt. Rejects only if the signal aborts, or `payload` is no JSON value.
+   * another attempt. Rejects only if the signal aborts, `payload` is no JSON value, or `handler` is a generator.
    */
   async consume<Value>(
     key: string,
@@ -105,6 +101,7 @@ export class Client extends StoreClient {
     handler: (execution: Execution) => Value | Promise<Value>,
     options: RunOptions = {},
   ): Promise<Decision<Value>> {
+    checkEager(handler);
     let begun: Execution | undefined;
     const effect = (execution: Execution) => {
       begun = execution;
@@ -116,9 +113,7 @@ export class Client extends StoreClient {
       const { status, value } = await this.run(key, payload, effect, { ...options, waitMs: options.waitMs ?? 0 });
       return { action: "acknowledge", reason: status, value };
     } catch (error) {
-      return begun
-        ? decisionAfterHandler(error, begun.chosen?.disposition === "released")
-        : decisionBeforeHandler(error);
+      return begun ? decisionAfterHandler(error, begun) : decisionBeforeHandler(error);
     }
   }
 
@@ -126,6 +121,7 @@ export class Client extends StoreClient {
    * Returns a function that calls `effect` once for a key, through {@link run}, and always returns the first result.
    *
    * @param name The first part of every key. Under another name, all operations are new. It selects no policy.
+   * @throws {TypeError} If another function of this client and tenant has the name.
    * @example const chargeOnce = client.idempotent("charge", charge, { endpoint: "charge", key: (order) => order.id });
    */
   idempotent<Args extends unknown[], Value, This = unknown>(
@@ -136,9 +132,11 @@ export class Client extends StoreClient {
     if (typeof name !== "string" || !name || typeof effect !== "function" || typeof options?.key !== "function")
       throw new TypeError('an argument is missing: write idempotent("charge", charge, { key: (order) => order.id })');
     const { key: partsOf, payload = (...args) => args, ...rest } = options;
-    this.#checkName(rest.tenant ?? this.defaultTenant, name, effect);
+    checkEager(effect);
+    const checkCurrent = this.#definitions.add(rest.tenant ?? this.defaultTenant, name, effect);
     const client = this;
     return async function (...args) {
+      checkCurrent();
       const key = keyFromParts(name, ...[partsOf(...args)].flat());
       return (await client.run(key, payload(...args), () => effect.apply(this, args), rest)).value;
     };
@@ -150,7 +148,7 @@ export class Client extends StoreClient {
    * @throws {NoResultError | HoldfastError} No step was called.
    */
   runSaga<Input>(key: string, saga: Saga<Input>, input: Input, options: RunOptions = {}): Promise<SagaRan> {
-    return runJob(this, key, input, options, (execution) => saga.attempt(execution, input));
+    return runJob(this, key, input, { ...options, repeatable: true }, (execution) => saga.attempt(execution, input));
   }
 
   /**
@@ -230,13 +228,5 @@ export class Client extends StoreClient {
     const reason = compensated ? "undone by the worker" : "the worker found nothing to undo";
     await this.closeConflict(conflict.id, worker, { compensated, reason });
     return compensated ? "compensated" : "not-needed";
-  }
-
-  /** Warns if another function has the name. A closure that is wrapped again has the same source, and is no other. */
-  #checkName(tenant: string, name: string, effect: { readonly name: string }): void {
-    const [id, source] = [JSON.stringify([tenant, name]), `${effect.name} ${effect}`];
-    const first = this.#functions.get(id);
-    if (first === undefined && this.#functions.size < MAX_CHECKED_NAMES) this.#functions.set(id, source);
-    if (first !== undefined && first !== source) warnOnce(this, `${SAME_NAME}: ${name}`, { tenant });
   }
 }

@@ -1,5 +1,6 @@
 // What a consumer does with a message, for each way in which a job can end.
 
+import type { Execution } from "../execution.js";
 import { KeyError } from "../keys.js";
 import { NotNow } from "../saga/signals.js";
 import { HoldfastError } from "./errors.js";
@@ -20,7 +21,8 @@ export type Decision<Value> =
   | { action: "acknowledge"; reason: "executed" | "replayed" | "unrecorded"; value: Value }
   | { action: "acknowledge"; reason: "replay_unavailable"; value: undefined; withheld?: string }
   | { action: "later"; reason: LaterReason; delayMs: number; error: unknown }
-  | { action: "dead_letter"; reason: "mismatch" | "expired" | "invalid"; error: Error };
+  | { action: "dead_letter"; reason: "mismatch" | "expired" | "invalid" | "outcome_unknown" | "limited"; error: Error }
+  | { action: "dead_letter"; reason: "handler_failed"; error: unknown };
 
 /** An outcome of the store, or: the call to the store failed, the handler threw `NotNow`, or it threw anything else. */
 export type LaterReason =
@@ -34,7 +36,10 @@ export type LaterReason =
   | "handler_failed";
 
 /** Whatever a handler throws says nothing about its own key, not even the error of a job within it. */
-export function decisionAfterHandler(error: unknown, isReleased: boolean): Decision<never> {
+export function decisionAfterHandler(error: unknown, { chosen, holds }: Execution): Decision<never> {
+  const isReleased = chosen?.disposition === "released";
+  // No delivery runs a held key, so the message would block its partition or expire unseen.
+  if (holds && !isReleased) return { action: "dead_letter", reason: "handler_failed", error };
   if (error instanceof NotNow) {
     const reason = isReleased ? "not_now" : "outcome_unknown";
     return { action: "later", reason, delayMs: Math.max(error.retryAfterMs, MIN_DELAY_MS), error };
@@ -56,16 +61,20 @@ export function decisionBeforeHandler(error: unknown): Decision<never> {
       const { outcome, ...cause } = reason;
       return { action: "acknowledge", reason: outcome, value: undefined, ...cause };
     }
+    case "other_caller":
+      return { action: "dead_letter", reason: "mismatch", error };
     case "mismatch":
     case "expired":
+    case "outcome_unknown":
       return { action: "dead_letter", reason: reason.outcome, error };
+    case "limited":
+      // Time frees every other limit. A key that has used up its attempts gets no further grant.
+      if (reason.limit === "attempts") return { action: "dead_letter", reason: reason.outcome, error };
+      return later(reason.outcome, reason.retryAfterMs);
     case "in_progress":
     case "in_doubt":
-    case "limited":
       return later(reason.outcome, reason.retryAfterMs);
     case "superseded":
       return later(reason.outcome, MIN_DELAY_MS);
-    case "outcome_unknown":
-      return later(reason.outcome);
   }
 }

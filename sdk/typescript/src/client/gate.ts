@@ -18,11 +18,8 @@ const MAY_RUN = Symbol.for("holdfast.mayRun");
 /** How a node or a proxy refuses a call that it does not know. */
 const UNKNOWN_CALL = ["status-foreign", "path-unknown", "input-invalid", "body-invalid"];
 
-/**
- * `released`: the key is unused, and has a record. `old`: the nodes cannot be asked. If addresses differ, the later
- * verdict counts.
- */
-const VERDICTS = ["refused", "silent", "unused", "released", "old", "closed"] as const;
+/** `old`: the nodes cannot be asked. If addresses differ, the later verdict counts. */
+const VERDICTS = ["refused", "silent", "unused", "old", "closed"] as const;
 type Verdict = (typeof VERDICTS)[number];
 
 /** What a node has said to a Peek. An answer has the outcome of a completed key. */
@@ -43,8 +40,6 @@ export interface Failed {
   error: HoldfastError;
   /** When it began to fail. */
   since: number;
-  /** A key that must have no record at all: that of a webhook's event for a second receiver. */
-  otherKey: (() => string) | undefined;
 }
 
 /** Whether a request may run after this error at all. A late grant shows that the store works. */
@@ -55,16 +50,11 @@ export function reachesGate(error: unknown): error is HoldfastError {
 
 /** Returns the answer for a completed key. Otherwise throws the error, which {@link mayRunAfter} then knows. */
 export async function passGate(caller: Caller, failed: Failed): Promise<Received> {
-  const { body, error, otherKey } = failed;
+  const { error } = failed;
   const verdict = await judge(caller, failed);
   if (typeof verdict === "object") return verdict;
   if (verdict === "old") throw error;
-  let mayRun = verdict !== "closed";
-  if (otherKey && (verdict === "unused" || verdict === "released")) {
-    const other = await judge(caller, { ...failed, body: { ...body, key: otherKey() } });
-    mayRun = other === "unused";
-  }
-  throw Object.defineProperty(error, MAY_RUN, { value: mayRun });
+  throw Object.defineProperty(error, MAY_RUN, { value: verdict !== "closed" });
 }
 
 /** What the gate has decided. `undefined` if the nodes lack Peek, or the error is from a mock of the client. */
@@ -78,11 +68,11 @@ function wordOf(result: Received | SendFailure): Word {
     // A node that cannot read its replica cannot replay either.
     return { verdict: isUnavailable(result) ? "unused" : "closed", isForeign: result.code === "status-foreign" };
   }
-  const { outcome, confirmed, healthy, released } = result.message;
+  const { outcome, confirmed, healthy } = result.message;
   if (isCompleted(result.message)) return { verdict: result, isFinal: true };
   if (typeof outcome !== "string") return { verdict: "closed", isForeign: true };
   if (outcome !== "unused") return { verdict: "closed", isFinal: true };
-  return { verdict: released ? "released" : "unused", isFinal: confirmed === true, isHealthy: healthy === true };
+  return { verdict: "unused", isFinal: confirmed === true, isHealthy: healthy === true };
 }
 
 /** The word of a node that is cut off does not count where a healthy one answers too, as behind a balancer. */
@@ -136,7 +126,7 @@ async function untilQuietFor(limitMs: number, nodes: Member[]): Promise<void> {
 /** The error of a replay that cannot be read would leave the gate as an outage. */
 function isCompleted(message: Message): boolean {
   try {
-    return ["replay", "mismatch"].includes(replayOrDenial(message).outcome);
+    return ["replay", "mismatch", "other_caller"].includes(replayOrDenial(message).outcome);
   } catch {
     return false;
   }

@@ -24,6 +24,8 @@ export class Grant {
   readonly attempt: number;
   /** An earlier attempt may have executed: reconcile before you execute. */
   readonly possibleDuplicate: boolean;
+  /** If this attempt ends without an outcome, the key is held: no retry runs until it is resolved. */
+  readonly holds: boolean;
   /** The store returned this grant before, and that response was lost. */
   readonly repeated: boolean;
   /** The checkpoint that an earlier attempt stored. */
@@ -51,6 +53,7 @@ export class Grant {
     this.fencing = wire.fencing(message);
     this.attempt = wire.number(message.attempt);
     this.possibleDuplicate = wire.flag(message.possible_duplicate);
+    this.holds = message.holds === true;
     this.repeated = wire.flag(message.repeated);
     this.previousCheckpoint = wire.optional(message.checkpoint, wire.checkpoint);
     this.leaseMs = wire.number(message.lease_ms);
@@ -115,12 +118,13 @@ export class Grant {
   }
 
   /** Gives the grant back: **nothing was executed**, and the next attempt may execute. */
-  async release(): Promise<Held> {
-    const result = wire.held((await this.#call("/v1/release", {}, { mayMove: true })).message, "released");
-    // A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
-    // completion the request has run, and a failover may bring its grant back.
-    if (result.held || result.state === "held") this.#onRelease?.();
-    return result;
+  release(): Promise<Held> {
+    return this.#release({});
+  }
+
+  /** @internal Releases the key. The store replays `response` to this caller, and grants the key to any other. */
+  refuse(response: EnvelopeInit, caller: string): Promise<Held> {
+    return this.#release({ refusal: wire.envelopeMessage(response), caller });
   }
 
   /** Restarts the lease, counted from before the request is sent. After an error, assume that it was not extended. */
@@ -143,6 +147,14 @@ export class Grant {
   /** @internal Takes one resend from the client's retry budget, for a call that is made again. */
   tryResend(): boolean {
     return this.#caller.budget.tryResend(now());
+  }
+
+  async #release(members: object): Promise<Held> {
+    const result = wire.held((await this.#call("/v1/release", members, { mayMove: true })).message, "released");
+    // A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
+    // completion the request has run, and a failover may bring its grant back.
+    if (result.held || result.state === "held") this.#onRelease?.();
+    return result;
   }
 
   #call(path: string, members: object, { mayMove = false } = {}): Promise<Answer> {

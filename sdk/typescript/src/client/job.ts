@@ -23,6 +23,11 @@ const JOB_WAIT_MS = 10_000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 const QUEUE_HEADER = "job-queue";
 
+/** What to do about a job whose key is held. */
+export const HELD_ADVICE =
+  "If a failed attempt does nothing, say so with NotNow or releaseFor. If the work is safe to repeat, pass repeatable: true. " +
+  "This key waits until it is resolved: holdfast ctl key resolve";
+
 /** When each error has last ended a job. */
 const endedAt = new WeakMap<object, number>();
 
@@ -44,6 +49,11 @@ export interface RunOptions {
   waitMs?: number | undefined;
   /** How long the lease is extended while the effect runs. Default: 300,000. */
   workLimitMs?: number | undefined;
+  /**
+   * The work is safe to repeat: after an exception or a crash it runs again, flagged. A policy with the severity
+   * `critical` or with `on_lapse = "hold"` overrules it. Default: the key is held until it is resolved.
+   */
+  repeatable?: boolean | undefined;
   /** Errors which mean that nothing was executed: the key is released, and the retry runs without a flag. */
   releaseFor?: ErrorFilter | undefined;
   /** Errors after which no work goes on: the lease ends at once, so the retry is flagged or held without a wait. */
@@ -71,7 +81,9 @@ export class NoResultError extends Error {
    * `erased` or `policy`, if that is why.
    */
   constructor(readonly reason: Denial | { outcome: "replay_unavailable"; withheld?: string }) {
-    super(`the job was not executed now, and has no result: ${reason.outcome}`);
+    const advice =
+      reason.outcome === "outcome_unknown" ? `. An earlier attempt may have had its effect. ${HELD_ADVICE}` : "";
+    super(`the job was not executed now, and has no result: ${reason.outcome}${advice}`);
   }
 }
 brand(NoResultError, "NoResultError");
@@ -87,11 +99,12 @@ export async function runJob(
 ): Promise<SagaRan> {
   const { tenant = client.defaultTenant, endpoint = "default", leaseMs, waitMs = JOB_WAIT_MS, signal } = options;
   const request = { method: "POST", path: "/", headers: JSON_HEADERS, body: JSON.stringify(input) ?? "null" };
-  const omitted = digestOfOmitted(input, client.log);
+  const omitted = digestOfOmitted(input);
   const added: HeaderLines = omitted ? [[OMITTED_HEADER, omitted]] : [];
   const queue = options.queue && encodeURI(options.queue);
   if (queue) added.push([QUEUE_HEADER, queue]);
-  const outcome = await client.reserve({ tenant, key, endpoint, request, leaseMs, waitMs, signal });
+  const repeatable = options.repeatable === true;
+  const outcome = await client.reserve({ tenant, key, endpoint, request, leaseMs, waitMs, repeatable, signal });
   if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work, added);
   if (outcome.outcome !== "replay") throw new NoResultError(outcome);
   const [stored = omitted] = valuesOf(outcome.envelope.headers, OMITTED_HEADER);

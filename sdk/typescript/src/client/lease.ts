@@ -66,9 +66,9 @@ export class Keepalive {
   }
 
   /** Stops, and cuts the lease to the shortest one, so that the attempt lapses at once. */
-  async stopAndLapse({ mayRelease = true } = {}): Promise<Held> {
+  async stopAndLapse(): Promise<Held> {
     this.stop();
-    if (mayRelease && this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT)
+    if (!this.#grant.holds && this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT)
       return this.#grant.release();
     // An extension in flight would lengthen the lease again.
     await this.#extending;

@@ -7,6 +7,27 @@ import type { Envelope } from "./types.js";
 
 const TYPED_JSON = "application/vnd.holdfast.javascript+json";
 
+const UNFINISHED =
+  "so its work is not done when it returns: consume or await that within the function, and return data";
+
+/** Throws a `TypeError` for a generator function, whose call executes nothing. */
+export function checkEager(work: unknown): void {
+  if (/GeneratorFunction$/.test(Reflect.get(Object(work), Symbol.toStringTag) ?? ""))
+    throw new TypeError(`the function is a generator, ${UNFINISHED}`);
+}
+
+/** Returns a result, or throws a `TypeError` if it has yet to do its work. Stored as `{}`, it would skip that for ever. */
+export function checkFinished<Value>(result: Value): Value {
+  const has = (value: unknown, name: string | symbol) => typeof Reflect.get(Object(value), name) === "function";
+  const isIterator = has(result, "next") && (has(result, Symbol.iterator) || has(result, Symbol.asyncIterator));
+  // A page of an API's results can be iterated too, and has its data.
+  const isOnlyIterable = has(result, Symbol.asyncIterator) && Object.keys(Object(result)).length === 0;
+  const isStream = has(result, "pipe") || has(result, "getReader");
+  const hasPromises = Array.isArray(result) && result.some((item) => item instanceof Promise);
+  if (!(isIterator || isOnlyIterable || isStream || hasPromises || typeof result === "function")) return result;
+  throw new TypeError(`the result is a generator, a stream, a function or a list of promises, ${UNFINISHED}`);
+}
+
 /** Throws for a value that cannot be stored, such as a circular one. */
 export function encodeResult(result: unknown): Envelope {
   const typed = typedJson(result);

@@ -77,7 +77,7 @@ export class StoreClient {
       return (await this.#reserve(reserve, members, failing).finally(() => failing.end())).outcome;
     } catch (error) {
       if (!reachesGate(error)) throw error;
-      const failed = { body: members, error, since: failing.since, otherKey: failsOpen.otherKey };
+      const failed = { body: members, error, since: failing.since };
       const { message, header } = await passGate(this.#caller, failed);
       return { ...wire.replayOrDenial(message), epoch: wire.parseEpoch(header("holdfast-epoch")) };
     }
@@ -189,7 +189,8 @@ export class StoreClient {
       mayMove: true,
     });
     const contract = status === 304 && known ? known : wire.contract(message, header("etag"));
-    this.#localEndpoints.record(tenant, endpoint, contract.consistency === "local" && contract.onLapse !== "hold");
+    const choosesHold = contract.onLapse === "hold" && !contract.holdByDefault;
+    this.#localEndpoints.record(tenant, endpoint, contract.consistency === "local" && !choosesHold);
     return contract;
   }
 
@@ -249,13 +250,17 @@ export class StoreClient {
   }
 
   /** What all sends of a Reserve have in common. */
-  #membersOf({ tenant, key, endpoint, digest, request: described, leaseMs, clientVersion }: types.Reserve) {
+  #membersOf(reserve: types.Reserve) {
+    const { tenant, key, endpoint, digest, request: described, leaseMs, clientVersion } = reserve;
     return {
       tenant,
       key,
       endpoint,
       fingerprint: digest && hex(digest),
       request: described && wire.requestMessage(described),
+      caller: reserve.caller,
+      shared: reserve.shared || undefined,
+      repeatable: reserve.repeatable || undefined,
       nonce: nonce(),
       lease_ms: leaseMs,
       client_version: clientVersion || this.#clientVersion,

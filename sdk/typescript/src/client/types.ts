@@ -88,12 +88,18 @@ export type Reserve = ({ request: DescribedRequest; digest?: never } | { digest:
   leaseMs?: number | undefined;
   /** How long to wait while another attempt is in flight, up to 60,000. Default: 0. */
   waitMs?: number | undefined;
+  /** The work is safe to repeat, so the key is not held after a lapse. `critical` and a written `hold` overrule it. */
+  repeatable?: boolean | undefined;
+  /** @internal The digest of the caller in hex. Unless `shared`, the key then belongs to that caller. */
+  caller?: string | undefined;
+  /** @internal */
+  shared?: boolean | undefined;
   /** The caller's name in the store's metrics. Default: that of the client. */
   clientVersion?: string | undefined;
   /** @internal Nothing is executed if the call fails, so a grant that the call leaves behind can be released. */
   failsClosed?: boolean | undefined;
-  /** @internal The request may run if the call fails, so the gate is passed. `otherKey` must then have no record. */
-  failsOpen?: { otherKey: (() => string) | undefined } | undefined;
+  /** @internal The request may run if the call fails, so the gate is passed. */
+  failsOpen?: boolean | undefined;
   /** @internal Middleware makes the call for a request that has not begun. It is refused while its node is behind. */
   isNewRequest?: boolean | undefined;
   /** Stops the wait for the outcome. A grant that arrives afterwards is released. */
@@ -123,6 +129,7 @@ export interface Limited {
 /** An outcome that neither permits an execution nor has its response. */
 export type Denial =
   | { outcome: "mismatch" }
+  | { outcome: "other_caller" }
   | { outcome: "in_progress"; retryAfterMs: number }
   | { outcome: "outcome_unknown"; attempt: number; checkpoint: Checkpoint | undefined }
   | { outcome: "in_doubt"; retryAfterMs: number }
@@ -223,11 +230,13 @@ export interface Contract {
   consistency: string;
   fail: "open" | "closed";
   onLapse: "regrant" | "hold";
+  /** `onLapse` is `hold` only because nothing else was chosen, so `repeatable` applies. */
+  holdByDefault?: boolean;
   leaseMs: number;
   retentionMs: number;
   /** The stored statuses; `undefined` if those of the profile apply. */
   statuses: number[] | undefined;
-  /** The stored response headers. */
+  /** The stored response headers. `*` stands for all that can be stored, except `set-cookie`. */
   headers: string[];
   maxBodyBytes: number;
   /** The request headers that are compared. */

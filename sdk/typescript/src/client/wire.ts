@@ -84,6 +84,7 @@ export function replayOrDenial(message: Message): Replay | Denial {
       return { outcome, envelope: envelope(message.envelope), fencing: fencing(message), ...times };
     }
     case "mismatch":
+    case "other_caller":
     case "expired":
       return { outcome };
     case "in_progress":
@@ -149,6 +150,7 @@ export function contract(message: Message, etag: string | undefined): Contract {
     consistency: text(message.consistency),
     fail: oneOf(message.fail, "open", "closed"),
     onLapse: oneOf(message.on_lapse, "regrant", "hold"),
+    holdByDefault: message.hold_by_default === true,
     leaseMs: number(message.lease_ms),
     retentionMs: number(message.retention_ms),
     statuses: optional(message.statuses, (statuses) => list(statuses, number)),

@@ -29,6 +29,11 @@ export function isSafeMethod(method: string): boolean {
   return ["GET", "HEAD", "OPTIONS", "TRACE"].includes(method);
 }
 
+/** Whether a request is a write with one of these headers. Its caller believes that it may retry, whatever the method is. */
+export function isKeyedWrite(head: Pick<RequestHead, "method" | "headers">, keyHeaders: readonly string[]): boolean {
+  return !isSafeMethod(head.method) && head.headers.some(([name]) => keyHeaders.includes(name));
+}
+
 /**
  * Returns the key to protect a request by, the reason to refuse it, or `undefined` if it passes. At the stage `observe`
  * the result is only counted.
@@ -37,10 +42,7 @@ export function admit(head: RequestHead, rules: Rules): FoundKey {
   if (rules.stage === "off") return undefined;
   const name = keyHeaderOf(rules.profile);
   const isOasis = rules.profile === "oasis";
-  if (!head.isMethodProtected) {
-    const isUnsupported = isOasis && !isSafeMethod(head.method) && valuesOf(head.headers, name).length > 0;
-    return isUnsupported ? { code: "repeatability-unsupported" } : undefined;
-  }
+  if (!head.isMethodProtected && !isKeyedWrite(head, [name])) return undefined;
   const key = readKey(head.headers, name);
   if (key && "code" in key) return key;
   const refusal = isOasis ? checkFirstSent(head, key !== undefined, rules) : undefined;

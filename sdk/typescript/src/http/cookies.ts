@@ -7,7 +7,7 @@ import { sha256 } from "../platform/sha256.js";
 import { valuesOf } from "./headers.js";
 
 /** Request headers that usually identify a caller. */
-export const CREDENTIALS = ["authorization", "cookie", "x-api-key", "api-key"];
+const CREDENTIALS = ["authorization", "cookie", "x-api-key", "api-key"];
 const COOKIE = "holdfast-cookie";
 const OWNER = "holdfast-cookie-owner";
 

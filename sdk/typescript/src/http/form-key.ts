@@ -6,7 +6,7 @@ import { valuesOf } from "./headers.js";
 import { invalidKey, READ_FROM } from "./refusals.js";
 import type { Delivery } from "./webhook.js";
 
-const HEADER = "idempotency-key";
+export const FALLBACK_HEADER = "idempotency-key";
 
 /** A request without the field may have its key in the usual header. */
 export function readFormKey(field: string, { headers, body, partial }: Delivery): FoundKey {
@@ -14,7 +14,7 @@ export function readFormKey(field: string, { headers, body, partial }: Delivery)
   let value: string | undefined = "";
   if (type.startsWith("application/x-www-form-urlencoded")) value = inPairs(field, fromUtf8(body), partial);
   else if (type.startsWith("multipart/form-data")) value = inParts(field, fromUtf8(body));
-  const found = readKey(value ? [[HEADER, value]] : headers, HEADER);
+  const found = readKey(value ? [[FALLBACK_HEADER, value]] : headers, FALLBACK_HEADER);
   const isUnknown = value === undefined && (partial || valuesOf(headers, "content-encoding").length > 0);
   if (found || !isUnknown) return found;
   return invalidKey(`${READ_FROM} the beginning of the form: send ${field} first, uncompressed`);

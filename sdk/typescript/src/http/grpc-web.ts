@@ -3,8 +3,9 @@
 
 import type { HeaderLines } from "../client/types.js";
 import { concat, fromBase64, fromUtf8 } from "../platform/bytes.js";
+import { type Ending, endingOf, endingOfFailure } from "./ending.js";
 import { valuesOf } from "./headers.js";
-import { type Ending, endingOfUnknownEffect, type Rules } from "./rules.js";
+import type { Rules } from "./rules.js";
 
 /** A replay cannot be decoded or judged without these. */
 export const GRPC_HEADERS = ["grpc-status", "grpc-message", "grpc-status-details-bin", "grpc-encoding"];
@@ -16,10 +17,18 @@ const IS_COMPRESSED = 0x01;
 const IS_TRAILERS = 0x80;
 
 const UNKNOWN = 2;
-/** OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE. */
-const OUTCOMES = [0, 3, 5, 6, 9, 11];
-/** PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED. */
-const REFUSALS = [7, 12, 16];
+/** The HTTP status like which each code ends. */
+export const STATUS_OF_CODE = [200, 500, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 415, 500, 503, 500, 401];
+const PUSHBACK = "grpc-retry-pushback-ms";
+
+/** How a call has ended. */
+export interface CallStatus {
+  code: number;
+  /** The server invites the retry, as with `Retry-After`. */
+  hasPushback: boolean;
+  /** The response had a message before its status, so the handler has begun. */
+  followsMessage: boolean;
+}
 
 export function isGrpcWeb({ status, headers }: { status: number; headers: HeaderLines }): boolean {
   return status === 200 && hasGrpcWebType(headers);
@@ -29,13 +38,14 @@ export function hasGrpcWebType(headers: HeaderLines): boolean {
   return CONTENT_TYPE.test(valuesOf(headers, "content-type")[0] ?? "");
 }
 
-export function statusInHeaders(headers: HeaderLines): number | undefined {
+export function statusInHeaders(headers: HeaderLines): CallStatus | undefined {
   const [value] = valuesOf(headers, "grpc-status");
-  return value === undefined ? undefined : codeOf(value);
+  if (value === undefined) return undefined;
+  return { code: codeOf(value), hasPushback: isPushback(valuesOf(headers, PUSHBACK)[0]), followsMessage: false };
 }
 
 /** Reads a whole body. One without a status has the code UNKNOWN, as for its caller. `undefined` if it is unreadable. */
-export function statusInBody(headers: HeaderLines, body: Uint8Array): number | undefined {
+export function statusInBody(headers: HeaderLines, body: Uint8Array): CallStatus | undefined {
   if (valuesOf(headers, "content-encoding").some((coding) => !/^(identity)?$/i.test(coding))) return undefined;
   const isText = CONTENT_TYPE.exec(valuesOf(headers, "content-type")[0] ?? "")?.[1] !== undefined;
   const frames = isText ? decodeText(fromUtf8(body)) : body;
@@ -47,21 +57,26 @@ export function statusInBody(headers: HeaderLines, body: Uint8Array): number | u
     if (flags & IS_TRAILERS) {
       if (flags & IS_COMPRESSED) return undefined;
       const trailers = fromUtf8(frames.subarray(at + PREFIX_BYTES, end));
-      const [, value = ""] = /(?:^|\n)grpc-status:(.*)/i.exec(trailers) ?? [];
-      return codeOf(value);
+      const field = (name: string) => new RegExp(`(?:^|\n)${name}:(.*)`, "i").exec(trailers)?.[1];
+      const hasPushback = isPushback(field(PUSHBACK) ?? valuesOf(headers, PUSHBACK)[0]);
+      return { code: codeOf(field("grpc-status") ?? ""), hasPushback, followsMessage: at > 0 };
     }
     at = end;
   }
-  return UNKNOWN;
+  return { code: UNKNOWN, hasPushback: false, followsMessage: false };
 }
 
-/** No code releases the key: 0.7.0 stored every such response, so handlers may return any after an effect. */
-export function endingOfCall(code: number, rules: Rules): Ending {
-  // Under `hold` a failure needs a person, and any caller without credentials could cause a refusal.
-  const isStored = REFUSALS.includes(code)
-    ? rules.onLapse !== "regrant"
-    : OUTCOMES.includes(code) || rules.profile === "stripe";
-  return isStored ? { disposition: "stored", hasFailed: false } : endingOfUnknownEffect(rules);
+/** Lists of statuses are for HTTP, and do not apply. */
+export function endingOfCall(call: CallStatus, hasCredentials: boolean, listing: Rules): Ending {
+  const rules = { ...listing, statuses: undefined, webhook: undefined };
+  const status = STATUS_OF_CODE[call.code] ?? 500;
+  const ending = endingOf({ status, hasRetryAfter: call.hasPushback, hasCredentials }, rules);
+  return call.followsMessage && (ending === "released" || ending === "refused") ? endingOfFailure(rules) : ending;
+}
+
+/** A negative number tells the client not to retry. */
+function isPushback(value = ""): boolean {
+  return /^\d+$/.test(value.trim());
 }
 
 function codeOf(value: string): number {

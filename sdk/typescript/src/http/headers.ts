@@ -3,16 +3,16 @@
 import type { HeaderLines } from "../client/types.js";
 import { fromUtf8, hex } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
+import { kindOfHeader } from "./caller.js";
 
 /** Headers that belong to one connection, moment, caller or trace. */
 const NEVER_STORED = new Set(
   `b3 connection content-length date keep-alive proxy-authenticate proxy-authorization proxy-connection server
   server-timing set-cookie set-cookie2 te traceparent tracestate trailer transfer-encoding uber-trace-id upgrade
-  www-authenticate x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
+  x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
   x-cloud-trace-context x-correlation-id x-request-id`.split(/\s+/),
 );
 const OWN_PREFIX = /^(holdfast|idempotency|idempotent|repeatability)-/;
-const CREDENTIALS = ["authorization", "proxy-authorization", "cookie"];
 /** Limits of a node for the headers of a request: lines, bytes of a name, bytes of all names and values. */
 const MAX_LINES = 128;
 const MAX_NAME_BYTES = 256;
@@ -73,13 +73,13 @@ export function productOf(headers: HeaderLines, clientHeader?: string): string {
 /**
  * The headers that the store may compare; `undefined` if they exceed the limits of a node.
  *
- * @param compared The headers that the policy compares. Credentials are sent only if it names them, or is unknown.
+ * @param compared The headers that the policy compares. Secrets are sent only if it names them, or is unknown.
  */
 export function describedHeaders(
   headers: HeaderLines,
   compared: readonly string[] | undefined,
 ): HeaderLines | undefined {
-  const isWithheld = (name: string) => CREDENTIALS.includes(name) && compared?.includes(name) === false;
+  const isWithheld = (name: string) => kindOfHeader(name) === "secret" && compared?.includes(name) === false;
   const lines = headers.filter(([name]) => !isNeverStored(name) && !isWithheld(name));
   const bytes = lines.reduce((sum, [name, value]) => sum + name.length + value.length, 0);
   const fits =
@@ -97,7 +97,16 @@ export interface MarkFacts {
   expiresAt?: Date | undefined;
   epoch?: string | undefined;
   unavailable?: Unavailable | undefined;
+  /** The response is a stored failure. */
+  isOutcomeUnknown?: boolean | undefined;
 }
+
+/** The headers of a stored failure: the work may have happened, and every retry gets the same response. */
+export const UNKNOWN_OUTCOME: Marks = { "idempotency-outcome": "unknown", "stripe-should-retry": "false" };
+/** The header of a replayed 429. */
+export const LIMITER_HINT: Marks = {
+  "idempotency-hint": "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header",
+};
 
 /** The headers that are added to a response of the application. They replace its own ones of the same names. */
 export function marksOf({ status, profile, keyLine, ...facts }: MarkFacts): Marks {
@@ -112,6 +121,7 @@ export function marksOf({ status, profile, keyLine, ...facts }: MarkFacts): Mark
     "idempotency-replay-unavailable": unavailable,
     "holdfast-epoch": epoch,
     "repeatability-result": profile === "oasis" && isRecorded ? "accepted" : undefined,
+    ...(facts.isOutcomeUnknown && UNKNOWN_OUTCOME),
   };
 }
 

@@ -35,6 +35,19 @@ export function readMembers(
   return values;
 }
 
+/** Whether a pointer leads into an empty array, such as the list of events with which a sender tests an address. */
+export function leadsIntoEmptyArray(body: Uint8Array, pointers: readonly string[]): boolean {
+  const root = parse(body, false);
+  return pointers.some((pointer) => {
+    let parent = root;
+    for (const token of pointer.split("/").slice(1)) {
+      if (Array.isArray(parent) && parent.length === 0) return true;
+      parent = memberOf(parent, token);
+    }
+    return false;
+  });
+}
+
 /** `JSON.parse` rounds numbers, so those that may be part of a key are made strings first. */
 function parse(body: Uint8Array, isRebuilt: boolean): unknown {
   try {

@@ -2,9 +2,9 @@
 
 import { keyFromParts } from "../keys.js";
 import { type FoundKey, readKey } from "./admission.js";
-import { readFormKey } from "./form-key.js";
+import { FALLBACK_HEADER, readFormKey } from "./form-key.js";
 import { isHeaderName, singleValueOf } from "./headers.js";
-import { isPointer, readMembers } from "./json-members.js";
+import { isPointer, leadsIntoEmptyArray, readMembers } from "./json-members.js";
 import { CHANGES_KEYS } from "./key-advice.js";
 import { invalidKey, READ_FROM } from "./refusals.js";
 import {
@@ -33,9 +33,13 @@ export interface KeySource {
   /** Where the key belongs, for the caller of a request without one. */
   place: string;
   needsBody: boolean;
+  /** The headers in which the key may be. */
+  headers: readonly string[];
   /** Only if the middleware verifies the signature. */
   webhook?: Webhook;
   read(request: SourceRequest): FoundKey;
+  /** Whether a delivery without an id has no event at all. */
+  hasNoEvent?(request: SourceRequest): boolean;
 }
 
 /** `undefined` stands for the header of the profile. Throws a `TypeError` if an option is invalid. */
@@ -62,13 +66,23 @@ export function keySourceOf(
 
 function fromHeader(name: string): KeySource {
   if (!isHeaderName(name)) throw new TypeError(`"${name}" is not a header name: write one such as x-order-id`);
-  return { place: `the header ${name}`, needsBody: false, read: ({ headers }) => readKey(headers, name) };
+  return {
+    place: `the header ${name}`,
+    needsBody: false,
+    headers: [name],
+    read: ({ headers }) => readKey(headers, name),
+  };
 }
 
 function fromForm(field: string): KeySource {
   if (!/^[\w.-]+$/.test(field))
     throw new TypeError(`"${field}" is not a field name: write one such as idempotency_key`);
-  return { place: `the field ${field} of the form`, needsBody: true, read: (request) => readFormKey(field, request) };
+  return {
+    place: `the field ${field} of the form`,
+    needsBody: true,
+    headers: [FALLBACK_HEADER],
+    read: (request) => readFormKey(field, request),
+  };
 }
 
 function fromBody(name: string, members: readonly string[]): KeySource {
@@ -81,7 +95,8 @@ function fromBody(name: string, members: readonly string[]): KeySource {
     const values = readMembers(body, members, isRebuilt);
     return Array.isArray(values) ? bareKey(name, values) : values;
   };
-  return { place: `${members.join(", ")} of the JSON body`, needsBody: true, read };
+  const hasNoEvent = ({ body }: SourceRequest) => leadsIntoEmptyArray(body, members);
+  return { place: `${members.join(", ")} of the JSON body`, needsBody: true, headers: [], read, hasNoEvent };
 }
 
 function fromWebhook(webhook: Webhook): KeySource {
@@ -92,7 +107,7 @@ function fromWebhook(webhook: Webhook): KeySource {
     const id = singleValueOf(headers, sender === "github" ? "x-github-delivery" : `${standardPrefix(headers)}-id`);
     return id ? bareKey(sender, [id]) : undefined;
   };
-  return { ...source, read };
+  return { ...source, headers: sender === "github" ? ["x-github-delivery"] : ["webhook-id", "svix-id"], read };
 }
 
 function fromUnverified({ receiver, header, members, sender, secrets }: UnverifiedWebhookOptions): KeySource {
@@ -107,7 +122,7 @@ function fromUnverified({ receiver, header, members, sender, secrets }: Unverifi
     const id = singleValueOf(headers, header.toLowerCase());
     return id ? bareKey(receiver, [id]) : undefined;
   };
-  return { place: ID_PLACE, needsBody: false, read };
+  return { place: ID_PLACE, needsBody: false, headers: [header.toLowerCase()], read };
 }
 
 function bareKey(name: string, values: string[]): FoundKey {

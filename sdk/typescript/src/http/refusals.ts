@@ -4,13 +4,13 @@
 import { type HoldfastError, isAccessDenied } from "../client/errors.js";
 import type { Denial, Envelope, Limited } from "../client/types.js";
 import { utf8 } from "../platform/bytes.js";
-import { type Marks, type Unavailable, withMarks } from "./headers.js";
+import { type Marks, UNKNOWN_OUTCOME, type Unavailable, withMarks } from "./headers.js";
 import type { Rules } from "./rules.js";
 
 /** Why a request gets no response of the application. */
-export type Refusal = { retryAfterMs?: number } & (
+export type Refusal = { retryAfterMs?: number; isOutcomeUnknown?: boolean } & (
   | { code: "key-missing"; place?: string }
-  | { code: "tenant-missing" | "request-unreadable" | "repeatability-unsupported" }
+  | { code: "tenant-missing" | "request-unreadable" | "other-caller" | "handler-failed" }
   | { code: "key-reused"; isMessage?: boolean }
   | { code: "request-not-comparable" | "in-progress" | "in-doubt" | "key-expired" }
   | { code: "gateway-overloaded" | "body-consumed" }
@@ -39,15 +39,16 @@ const CATALOG: Record<Refusal["code"], Facts> = {
   "tenant-missing": [401, "The tenant of the request is unknown"],
   "request-unreadable": [400, "The request cannot be read", { retryable: true }],
   "request-timeout": [408, "The request did not arrive in time", { retryable: true }],
-  "repeatability-unsupported": [501, "Requests with this method are not protected", { rejected: true }],
   "key-reused": [409, "The idempotency key was used for another request", { shouldRetry: false, rejected: true }],
   "request-not-comparable": [409, "The request cannot be compared with the key's first one", { shouldRetry: false }],
+  "other-caller": [409, "The idempotency key was used by another caller", { shouldRetry: false }],
   "in-progress": [409, "The same request is being executed", { retryable: true, shouldRetry: true }],
   "outcome-unknown": [409, "It is not known whether an earlier attempt was executed", { shouldRetry: false }],
   "in-doubt": [503, "A failed region may have executed the request", { retryable: true }],
   superseded: [503, "This region is behind", { retryable: true }],
   "store-unavailable": [503, "The store is not available", { retryable: true }],
   "store-refused": [500, "The store rejects the call of the service", { shouldRetry: false }],
+  "handler-failed": [500, "The service has failed to execute the request", { shouldRetry: false }],
   "key-expired": [400, "The idempotency key is older than the retention", { rejected: true }],
   "rate-limited": [429, "Too many new keys at a time", { retryable: true }],
   "quota-exceeded": [429, "A quota of stored keys is used up", { retryable: true }],
@@ -84,6 +85,7 @@ export function problemResponse(refusal: Refusal, { rules, pages, epoch, challen
     "www-authenticate": status === 401 ? (challenge ?? 'Bearer realm="api"') : undefined,
     link: code === "key-missing" ? `<${pages}${code}>; rel="describedby"` : undefined,
     ...("limit" in refusal && limitHeaders(refusal)),
+    ...(refusal.isOutcomeUnknown && UNKNOWN_OUTCOME),
   };
   const problem = {
     type: pages + code,
@@ -114,6 +116,8 @@ export function refusalOfDenial(denial: Denial): Refusal {
   switch (denial.outcome) {
     case "mismatch":
       return { code: "key-reused" };
+    case "other_caller":
+      return { code: "other-caller" };
     case "in_progress":
       return { code: "in-progress", retryAfterMs: denial.retryAfterMs };
     case "outcome_unknown":
@@ -191,8 +195,10 @@ function detailOf(refusal: Refusal): string {
       return "the request body ended early: send the request again";
     case "request-timeout":
       return `the request body did not arrive within ${refusal.limitMs} ms`;
-    case "repeatability-unsupported":
-      return "requests with this method are not protected: send the request without the header, once";
+    case "other-caller":
+      return "the key was first used with other credentials or another host name, and that request may have been executed: if it was yours, look up its result, and do not send it again under a new key";
+    case "handler-failed":
+      return "the service failed while it executed this request, and the work may have happened: look up its result before you send it again under a new key";
     case "key-reused":
       // Equal protobuf messages can have other bytes, so a new key could repeat the effect.
       if (refusal.isMessage)

@@ -1,5 +1,4 @@
-// The rules of an endpoint: the store's contract with the options of the middleware over it, and what they make of a
-// status.
+// The rules of an endpoint: the store's contract with the options of the middleware over it.
 
 import { WORK_LIMIT_MS } from "../client/lease.js";
 import type { Contract } from "../client/types.js";
@@ -21,36 +20,20 @@ const CHOICES = {
   inFlight: ["conflict", "locked"],
 };
 
-/** Statuses with which a rate limiter, a proxy or a body parser turns a request away before its handler. */
-const TURNED_AWAY = [407, 411, 415, 417, 421, 425, 426, 428, 429, 431];
+const FLAGS = ["repeatable", "sharedKeys"];
 
 const SEVERITIES = {
-  critical: { fail: "closed", onLapse: "hold", retentionMs: 7 * 24 * HOUR_MS },
-  high: { fail: "closed", onLapse: "regrant", retentionMs: 3 * 24 * HOUR_MS },
-  medium: { fail: "open", onLapse: "regrant", retentionMs: 24 * HOUR_MS },
-  low: { fail: "open", onLapse: "regrant", retentionMs: HOUR_MS },
+  critical: { fail: "closed", onLapse: "hold", holdByDefault: false, retentionMs: 7 * 24 * HOUR_MS },
+  high: { fail: "closed", onLapse: "hold", holdByDefault: true, retentionMs: 3 * 24 * HOUR_MS },
+  medium: { fail: "open", onLapse: "regrant", holdByDefault: false, retentionMs: 24 * HOUR_MS },
+  low: { fail: "open", onLapse: "regrant", holdByDefault: false, retentionMs: HOUR_MS },
 } as const;
 
-const STORED_HEADERS = `access-control-allow-credentials access-control-allow-origin access-control-expose-headers
-  cache-control content-disposition content-encoding content-language content-type etag last-modified link location
-  vary`.split(/\s+/);
-
-/** The client sends the same key again: later, or after it has done what they request. */
-const UNSTORED_STATUSES = [
-  307, 308, 401, 402, 403, 407, 408, 409, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431,
-];
+/** Stands for all headers that can be stored, except `Set-Cookie`. */
+const ALL_HEADERS = "*";
 
 /** What happens to a key: its response is stored, it is released for a retry, or its lease expires. */
 export type Disposition = "stored" | "released" | "lapses";
-
-/** What a response makes of its key. */
-export interface Ending {
-  disposition: Disposition;
-  /** The response is not stored, and leaves open what was executed. */
-  hasFailed: boolean;
-  /** Nothing states that the failure had no effect, so the retry is flagged or held. */
-  mayHaveExecuted?: boolean;
-}
 
 /** Overrides of the store's contract. Numbers outside their bounds are clamped. */
 export interface RuleOptions {
@@ -65,9 +48,13 @@ export interface RuleOptions {
   /** What the store's policy does with a key whose lease expired. */
   onLapse?: Contract["onLapse"] | undefined;
   /**
-   * What follows a 5xx, a 408 or most 4xx of a webhook, unless stored. `release` says that nothing was executed.
-   * Default: under `regrant` the retry is executed at once, as a possible duplicate; under `hold`, `lapse`.
+   * The work is safe to repeat: after a failure or a crash the retry runs, flagged. A policy with the severity
+   * `critical` or with `on_lapse = "hold"` overrules it. Default: the failure is stored, or the key is held.
    */
+  repeatable?: boolean | undefined;
+  /** All callers are one. Default: a key without a scope belongs to the credentials and host name that first used it. */
+  sharedKeys?: boolean | undefined;
+  /** What follows a 5xx, a 408 or most 4xx of a webhook. `release` says that nothing was executed. */
   onFailure?: "release" | "lapse" | undefined;
   /** `locked` answers `in-progress` with 423, for clients that never retry a 409. Default: `conflict`. */
   inFlight?: "conflict" | "locked" | undefined;
@@ -83,7 +70,7 @@ export interface RuleOptions {
   workAfterStopMs?: number | undefined;
   /** The statuses that are stored. */
   statuses?: readonly number[] | undefined;
-  /** The response headers that are stored, besides `Content-Type` and `Content-Encoding`. */
+  /** The response headers that are stored, besides `Content-Type` and `Content-Encoding`. Default: `*`. */
   headers?: readonly string[] | undefined;
   /** The part of a request's body that is compared: up to 1 MiB. Default: 256 KiB. */
   maxRequestBytes?: number | undefined;
@@ -92,14 +79,12 @@ export interface RuleOptions {
 }
 
 type Resolved<T> = { [Name in keyof T]-?: NonNullable<T[Name]> };
-type LeftToStore = "leaseMs" | "retentionMs" | "statuses";
+type Optional = "leaseMs" | "retentionMs" | "statuses" | "onFailure";
 
-export type Rules = Resolved<Omit<RuleOptions, "severity" | LeftToStore>> &
-  Pick<RuleOptions, LeftToStore> & {
-    /** Whether the application has said that a failure executes nothing. */
-    isFailureClean: boolean;
-    /** Whether the application has said that its work may go on after a failure. */
-    keepsLease: boolean;
+export type Rules = Resolved<Omit<RuleOptions, "severity" | "onLapse" | Optional>> &
+  Pick<RuleOptions, Optional> & {
+    /** `default`: keys are held because nothing else was chosen, so a failure is stored. */
+    lapseMode: "regrant" | "default" | "hold";
     webhook: "signed" | "unverified" | undefined;
     /** The greatest age of a request that says when it was first sent (OASIS). */
     windowMs: number;
@@ -115,6 +100,8 @@ export function checkRuleOptions(options: RuleOptions): void {
     const choices = (CHOICES as Record<string, string[] | undefined>)[name];
     if (value === undefined || choices?.includes(value)) continue;
     if (choices) throw new TypeError(`the rule ${name} is ${value}: write one of ${choices.join(", ")}`);
+    if (FLAGS.includes(name) && typeof value !== "boolean")
+      throw new TypeError(`the rule ${name} is ${JSON.stringify(value)}: pass true or false`);
     if (/(Ms|Bytes)$/.test(name) && !(value >= 0)) throw new TypeError(`the rule ${name} is ${value}: pass a number`);
   }
   const { headers = [] } = options;
@@ -133,15 +120,16 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
   const stage = options.stage ?? contract?.stage ?? "optional";
   const retentionMs = clamp(options.retentionMs, 1000, 400 * 24 * HOUR_MS);
   const workLimitMs = options.workLimitMs ?? WORK_LIMIT_MS;
-  const onLapse = options.onLapse ?? policy.onLapse;
+  const { repeatable = false, sharedKeys = false } = options;
+  const byDefault = repeatable ? "regrant" : "default";
   return {
     stage,
     profile: options.profile ?? "default",
     fail: stage === "strict" ? "closed" : (options.fail ?? policy.fail),
-    onLapse,
-    onFailure: options.onFailure ?? (onLapse === "hold" ? "lapse" : "release"),
-    isFailureClean: options.onFailure === "release",
-    keepsLease: options.onFailure === "lapse",
+    lapseMode: options.onLapse ?? (policy.holdByDefault ? byDefault : policy.onLapse),
+    repeatable,
+    sharedKeys,
+    onFailure: options.onFailure,
     webhook,
     inFlight: options.inFlight ?? "conflict",
     leaseMs: clamp(options.leaseMs, 50, HOUR_MS),
@@ -151,7 +139,7 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
     workLimitMs,
     workAfterStopMs: options.workAfterStopMs ?? workLimitMs,
     statuses: options.statuses ?? contract?.statuses,
-    headers: options.headers?.map((name) => name.toLowerCase()) ?? contract?.headers ?? STORED_HEADERS,
+    headers: options.headers?.map((name) => name.toLowerCase()) ?? contract?.headers ?? [ALL_HEADERS],
     maxRequestBytes: clamp(options.maxRequestBytes, 0, MAX_BODY_BYTES) ?? DEFAULT_BODY_BYTES,
     maxResponseBytes:
       clamp(options.maxResponseBytes ?? contract?.maxBodyBytes, 0, MAX_BODY_BYTES) ?? DEFAULT_BODY_BYTES,
@@ -160,50 +148,9 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
   };
 }
 
-/**
- * After a failure the rules decide. Any other 4xx that is not stored means that nothing was executed, and so does a
- * redirect of the request itself. A success that is not stored never releases the key.
- */
-export function dispositionOf(status: number, rules: Rules): Disposition {
-  if (isStored(status, rules)) return "stored";
-  if (isFailure(status, rules)) return dispositionOfFailure(rules);
-  return isRedirect(status) || (status >= 400 && status <= 499) ? "released" : "lapses";
-}
-
-export function endingOfStatus(status: number, rules: Rules): Ending {
-  const disposition = dispositionOf(status, rules);
-  const hasFailed = disposition !== "stored" && isFailure(status, rules);
-  return { disposition, hasFailed, mayHaveExecuted: hasFailed && !rules.isFailureClean };
-}
-
-/** The ending of a failure that `onFailure` does not vouch for. */
-export function endingOfUnknownEffect(rules: Rules): Ending {
-  const disposition = rules.onLapse === "regrant" ? dispositionOfFailure(rules) : "lapses";
-  return { disposition, hasFailed: true, mayHaveExecuted: true };
-}
-
-function dispositionOfFailure({ onFailure }: Rules): Disposition {
-  return onFailure === "release" ? "released" : "lapses";
-}
-
-/** Whether a status that is not stored leaves open what was executed. */
-export function isFailure(status: number, { webhook }: Rules): boolean {
-  if (TURNED_AWAY.includes(status)) return false;
-  // A sender retries after any status, so handlers choose theirs freely. But a forgery must not hold an id.
-  if (webhook && status >= 400 && status <= 499) return webhook === "signed" || (status !== 401 && status !== 403);
-  // Timeout middleware answers 408 after the handler has begun.
-  return status === 408 || (status >= 500 && status <= 599);
-}
-
-/** Whether a client sends the same request, with its key, to another address. */
-export function isRedirect(status: number): boolean {
-  return status === 307 || status === 308;
-}
-
-function isStored(status: number, { statuses, profile }: Rules): boolean {
-  if (statuses) return statuses.includes(status);
-  if (status === 402 || (status >= 500 && status <= 599)) return profile === "stripe";
-  return status >= 200 && status <= 499 && !UNSTORED_STATUSES.includes(status);
+/** Whether the rules select a response header. `Set-Cookie` is selected only by its name. */
+export function selectsHeader({ headers }: Rules, name: string): boolean {
+  return headers.includes(name) || (name !== "set-cookie" && headers.includes(ALL_HEADERS));
 }
 
 function clamp(value: number | undefined, least: number, most: number): number | undefined {

@@ -7,12 +7,14 @@ import { EMPTY, toBytes } from "../platform/bytes.js";
 import { GRPC_HEADERS, isGrpcWeb } from "./grpc-web.js";
 import { isHeaderName, isNeverStored, type Unavailable, valuesOf } from "./headers.js";
 import type { Refusal } from "./refusals.js";
-import type { Rules } from "./rules.js";
+import { type Rules, selectsHeader } from "./rules.js";
 
 const TRAILER_PREFIX = "holdfast-trailer-";
 const UNAVAILABLE = "holdfast-replay-unavailable";
 const SHA256 = "holdfast-body-sha256";
 const WITHHELD = "holdfast-withheld";
+const OUTCOME = "holdfast-outcome";
+const REQUEST_SHA256 = "holdfast-request-sha256";
 
 /** A response that is completely in memory. */
 export interface WholeResponse extends Envelope {
@@ -23,7 +25,7 @@ export function encodeResponse({ status, headers, body, trailers = [] }: WholeRe
   // A body cannot be read without the first two.
   const needed = ["content-type", "content-encoding", ...(isGrpcWeb({ status, headers }) ? GRPC_HEADERS : [])];
   const isKept = ([name]: [string, string]) =>
-    needed.includes(name) || (rules.headers.includes(name) && !isNeverStored(name));
+    needed.includes(name) || (selectsHeader(rules, name) && !isNeverStored(name));
   const kept = trailers.filter(isKept).map(([name, value]): [string, string] => [TRAILER_PREFIX + name, value]);
   return { status, headers: [...headers.filter(isKept), ...kept], body };
 }
@@ -33,6 +35,25 @@ export function encodeOutcome(status: number, reason: Unavailable, sha256?: stri
   const headers: HeaderLines = [[UNAVAILABLE, reason]];
   if (sha256) headers.push([SHA256, sha256]);
   return { status, headers, body: EMPTY };
+}
+
+/** What an envelope says besides its response. */
+export interface Annotations {
+  /** The response is a failure, after which the work may have happened. */
+  isOutcomeUnknown: boolean;
+  /** The digest of the whole body of a request, of which the store has compared only the beginning. */
+  requestSha256: string | undefined;
+}
+
+export function annotate(envelope: Envelope, { isOutcomeUnknown, requestSha256 }: Annotations): Envelope {
+  if (isOutcomeUnknown) envelope.headers.push([OUTCOME, "unknown"]);
+  if (requestSha256) envelope.headers.push([REQUEST_SHA256, requestSha256]);
+  return envelope;
+}
+
+export function annotationsOf({ headers }: Envelope): Annotations {
+  const isOutcomeUnknown = valuesOf(headers, OUTCOME)[0] === "unknown";
+  return { isOutcomeUnknown, requestSha256: valuesOf(headers, REQUEST_SHA256)[0] };
 }
 
 /** Returns the response to replay, or the refusal in its place. Other clients may have stored any headers. */

@@ -1,8 +1,8 @@
 // The signatures of webhooks: Stripe, GitHub and Standard Webhooks. `key-source.ts` reads their ids.
 
 import type { HeaderLines } from "../client/types.js";
-import { base64, concat, fromBase64, hex, utf8 } from "../platform/bytes.js";
-import { hmacSha256, sha256 } from "../platform/sha256.js";
+import { base64, fromBase64, hex, utf8 } from "../platform/bytes.js";
+import { hmacSha256 } from "../platform/sha256.js";
 import { singleValueOf } from "./headers.js";
 import type { Refusal } from "./refusals.js";
 import { MAX_BODY_BYTES, type RuleOptions } from "./rules.js";
@@ -13,9 +13,6 @@ const TOLERANCE_S = 300;
 /** Longer than any of the senders delivers an event again. */
 const RETENTION_MS = 31 * 24 * 3_600_000;
 const SUCCESSES = Array.from({ length: 100 }, (_, index) => 200 + index);
-/** A mark is a fingerprint, which has up to 64 bytes: one part for the address, and one for each secret. */
-const PART_BYTES = 8;
-const MAX_MARKED_SECRETS = 7;
 
 /** Who signs the deliveries of a webhook. */
 export interface WebhookOptions {
@@ -68,14 +65,6 @@ export class Webhook {
     if (time === undefined) return undefined;
     if (/^\d+$/.test(time) && Math.abs(Math.floor(nowUnixMs / 1000) - Number(time)) <= TOLERANCE_S) return undefined;
     return refusal(`the signed time is over ${TOLERANCE_S} s from now: check the clock of the receiver`);
-  }
-
-  /** What identifies the receiver of the event with the key `sent`. */
-  mark({ host, target }: { host: string; target: string }, sent: string): Uint8Array {
-    const address = sha256(host.toLowerCase() + target.split("?", 1)[0]);
-    const message = utf8(`holdfast receiver v1\0${sent}`);
-    const secrets = this.#secrets.slice(0, MAX_MARKED_SECRETS).map((secret) => hmacSha256(secret, message));
-    return concat([address, ...secrets].map((part) => part.subarray(0, PART_BYTES)));
   }
 }
 

@@ -92,7 +92,7 @@ export function bufferRequest(exchange: Exchange<unknown>, limits: BufferLimits)
   });
 }
 
-/** The whole body, or why it is not stored. One that breaks off is a stream, or has `failed` before its first byte. */
+/** The whole body, or why it is not stored. `failed`: it has broken off. */
 export type BufferedResponse = Uint8Array | "size-exceeded" | "streaming" | "failed";
 
 export function bufferResponse(
@@ -130,8 +130,7 @@ export function bufferResponse(
     };
     const onEnd = (end: TapEnd) => {
       if (!isOpen) return;
-      if (end === "ended") finish(concat(chunks));
-      else finish(share.bytes > 0 ? "streaming" : "failed");
+      finish(end === "ended" ? concat(chunks) : "failed");
     };
     response.tapBody(sink).then(onEnd, () => onEnd("broken"));
   });

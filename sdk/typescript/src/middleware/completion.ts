@@ -3,23 +3,25 @@
 
 import type { Grant } from "../client/grant.js";
 import { completePersistently, ENVELOPE_REFUSED, isEnvelopeRefused, type Keepalive } from "../client/lease.js";
-import type { Envelope, Replay, Reserve } from "../client/types.js";
+import type { Envelope, Held, Replay, Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
 import { storedCookies } from "../http/cookies.js";
-import { endingOfCall, isGrpcWeb, statusInBody, statusInHeaders } from "../http/grpc-web.js";
+import { type Ending, isFailure } from "../http/ending.js";
+import { type CallStatus, isGrpcWeb, statusInBody, statusInHeaders } from "../http/grpc-web.js";
 import { type Unavailable, valuesOf } from "../http/headers.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
-import { type Ending, endingOfStatus, endingOfUnknownEffect } from "../http/rules.js";
-import { encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
+import { selectsHeader } from "../http/rules.js";
+import { annotate, encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
 import { hex } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
 import { createSha256, sha256 } from "../platform/sha256.js";
 import { within } from "../platform/timers.js";
 import { type BufferedResponse, bufferResponse } from "./buffering.js";
-import type { HeldResponse, RunningWork, Upload } from "./exchange.js";
+import type { BodyEnd, HeldResponse, RunningWork, Upload } from "./exchange.js";
+import { type Circumstances, hasDied, type Judged, judge, judgeBrokenUpload, judgeException } from "./judgement.js";
+import type { Verdict } from "./options.js";
 import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
-import { isFromOtherService, noteThrownStatus } from "./thrown-statuses.js";
 
 const PAGE_HEADERS = ["x-frame-options", "content-security-policy"];
 const UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers";
@@ -34,65 +36,66 @@ type Recorded =
   | { status: "replayed"; replay: Replay }
   | { status: "unrecorded"; error?: unknown };
 
+/** An execution that has begun. */
+export interface Started {
+  reserve: Reserve;
+  grant: Grant;
+  keepalive: Keepalive;
+  execution: Execution;
+  /** Only of a request whose body is longer than its compared part. */
+  upload: Upload | undefined;
+}
+
 export class Completion {
   readonly #context: RequestContext;
   readonly #reserve: Reserve;
   readonly #grant: Grant;
   readonly #keepalive: Keepalive;
+  readonly #execution: Execution;
   readonly #upload: Upload | undefined;
+  readonly #circumstances: Circumstances;
   /** The memory of the buffered response. */
   readonly #share = { bytes: 0 };
   #body: Promise<BufferedResponse> | undefined;
+  #hasDied = false;
 
-  constructor(
-    context: RequestContext,
-    reserve: Reserve,
-    grant: Grant,
-    keepalive: Keepalive,
-    upload: Upload | undefined,
-  ) {
+  constructor(context: RequestContext, { reserve, grant, keepalive, execution, upload }: Started) {
     this.#context = context;
     this.#reserve = reserve;
     this.#grant = grant;
     this.#keepalive = keepalive;
+    this.#execution = execution;
     this.#upload = upload;
+    this.#circumstances = { rules: context.rules, hasCredentials: context.hasCredentials, execution };
   }
 
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
-  async finish(response: HeldResponse | undefined, execution: Execution): Promise<void> {
-    const { exchange, rules, shared } = this.#context;
-    if (!response) {
-      this.#context.report("died");
-      return this.#endAfterException(execution);
-    }
+  async finish(response: HeldResponse | undefined): Promise<void> {
+    const { exchange, shared } = this.#context;
+    if (!response) return this.#endWithoutResponse();
     const isBroken = this.#answersBrokenBody(response.status);
-    const chosen = isBroken && execution.chosen?.isImplied ? undefined : execution.chosen;
-    let ending: Ending;
-    if (chosen) ending = { disposition: chosen.disposition, hasFailed: false };
-    // An importer has had effects before its body broke, whatever the application says of its own failures.
-    else if (isBroken) ending = endingOfUnknownEffect(rules);
-    else ending = isGrpcWeb(response) ? await this.#endingOfCall(response) : endingOfStatus(response.status, rules);
-    const { disposition, hasFailed, mayHaveExecuted = false } = ending;
-    // After an exception it is unknown what was executed. One that became a 4xx may be the refusal of a request.
-    const hasDied = !chosen && response.isFromError && response.status >= 500;
-    const work = hasDied || hasFailed ? await exchange.runningWork?.() : undefined;
-    if (hasDied || work) this.#leaveUnknown(response, hasDied ? "died" : "unknown");
-    if (work) return this.#follow(work, !hasDied && disposition === "released");
-    if (hasDied) return;
-    if (disposition === "stored") return this.#store(response, execution);
-    if (disposition === "lapses") return this.#lapse(response, execution);
-    const needsNote = !chosen && !mayHaveExecuted && response.thrown !== undefined;
-    // Of a genuine event only a refusal is released, and the 429 that a provider has sent to its handler is a failure.
-    if (needsNote && rules.webhook === "signed" && rules.onFailure === "lapse" && isFromOtherService(response.thrown))
-      return this.#lapse(response, execution);
+    const chosen = isBroken && this.#execution.chosen?.isImplied ? undefined : this.#execution.chosen;
+    const call = !chosen && isGrpcWeb(response) ? await this.#statusOfCall(response) : undefined;
+    const died = !chosen && hasDied(response);
+    const ending =
+      chosen?.disposition ?? (isBroken && !died ? judgeBrokenUpload(this.#context.rules) : this.#judge(response, call));
+    if (died) this.#report("died");
+    const mayBeTimeout = !chosen && (isFailure(response.status) || ending === "failed");
+    const work = mayBeTimeout ? await exchange.runningWork?.() : undefined;
+    if (!work && (ending === "stored" || ending === "stored_failure")) return this.#store(response, ending);
+    if (!work && ending === "refused") return this.#refuse(response);
+    shared.responses.free(this.#share);
+    if (work) return this.#follow(response, work, ending);
+    if (ending === "lapses") return this.#lapse(response);
     const redirecting = within(shared.recordLimitMs, storeRedirect(this.#context, this.#reserve, response));
     // Both end before the response leaves, so that an immediate retry finds them done.
-    const [status] = await Promise.all([
-      needsNote ? this.#releaseWithNote(execution) : this.#release(mayHaveExecuted),
-      redirecting.catch(() => {}),
-    ]);
-    this.#context.report(status);
+    const [status] = await Promise.all([this.#release(ending === "failed"), redirecting.catch(() => {})]);
+    this.#report(status);
     this.#context.detach(response.forward(this.#context.marks({ status })));
+  }
+
+  #judge(response: Judged, call: CallStatus | undefined): Ending {
+    return this.#answersBrokenBody(response.status) ? "lapses" : judge(response, this.#circumstances, call);
   }
 
   /**
@@ -104,14 +107,10 @@ export class Completion {
   }
 
   /** A call whose status cannot be read ends like any other 200. */
-  async #endingOfCall(response: HeldResponse): Promise<Ending> {
-    const { rules, shared } = this.#context;
-    let code = statusInHeaders(response.headers);
-    const body = code === undefined ? await this.#buffer(response) : undefined;
-    if (typeof body === "object") code = statusInBody(response.headers, body);
-    const ending = code === undefined ? endingOfStatus(response.status, rules) : endingOfCall(code, rules);
-    if (ending.disposition !== "stored") shared.responses.free(this.#share);
-    return ending;
+  async #statusOfCall(response: HeldResponse): Promise<CallStatus | undefined> {
+    const early = statusInHeaders(response.headers);
+    const body = early ? undefined : await this.#buffer(response);
+    return typeof body === "object" ? statusInBody(response.headers, body) : early;
   }
 
   /** The first call buffers the body. */
@@ -122,80 +121,119 @@ export class Completion {
     return this.#body;
   }
 
-  async #store(response: HeldResponse, execution: Execution): Promise<void> {
+  async #store(response: HeldResponse, ending: Ending): Promise<void> {
     const body = await this.#buffer(response);
-    const free = () => this.#context.shared.responses.free(this.#share);
-    if (body === "failed") {
-      free();
-      return this.#leaveUnknown(response, "died");
-    }
-    await this.#recordAndSend(response, body, free);
+    if (body === "failed") return this.#leaveBroken(response);
+    const isOutcomeUnknown = ending === "stored_failure";
+    if (typeof body === "string") await this.#sendAndRecord(response, body, isOutcomeUnknown);
+    else await this.#recordAndSend(response, body, isOutcomeUnknown);
     // What fails after a success may be its commit. The caller has the success, so retries get it too.
-    if (response.status < 400 && !execution.chosen) response.onLateFailure?.(() => this.#reportLateFailure());
+    if (response.status < 400 && !this.#execution.chosen) response.onLateFailure?.(() => this.#reportLateFailure());
   }
 
-  async #recordAndSend(response: HeldResponse, body: Uint8Array | Unavailable, free: () => void): Promise<void> {
+  async #recordAndSend(response: HeldResponse, body: Uint8Array, isOutcomeUnknown: boolean): Promise<void> {
     const { endpoint, shared } = this.#context;
     const { status, headers } = response;
-    if (body === "size-exceeded") {
-      const hash = createSha256();
-      const marks = this.#context.marks({ status: "executed", unavailable: body });
-      const sending = response.forward(marks, (chunk) => hash.update(chunk)).finally(free);
-      // The request was executed, even if its caller reads the response for longer than the lease is extended.
-      const isWhole = await within(this.#keepalive.until - now(), sending).catch(() => false);
-      return this.#reportRecord(
-        await this.#record(encodeOutcome(status, body, isWhole ? hex(hash.digest()) : undefined), body),
-      );
-    }
-    // A stream may never end, so its outcome is recorded before it begins.
-    const [envelope, unavailable] =
-      body === "streaming"
-        ? [encodeOutcome(status, body), body]
-        : this.#encode({ status, headers, body, trailers: response.trailers() });
-    const recording = this.#record(envelope, unavailable);
+    const free = () => shared.responses.free(this.#share);
+    const [envelope, unavailable] = this.#encode({ status, headers, body, trailers: response.trailers() });
+    const recording = this.#record(envelope, unavailable, isOutcomeUnknown);
     const recorded = await within(shared.recordLimitMs, recording);
     // If another execution was recorded first, this caller gets that response, like all others.
     if (recorded?.status === "replayed" && !this.#context.replay(recorded.replay, this.#reserve)) return free();
     const facts = recorded?.status === "executed" ? recorded : ({ status: "unrecorded", unavailable } as const);
     if (facts.status === "executed" && !facts.unavailable)
       response.onLateCookie?.(() => shared.warnOnce(LATE_COOKIE, { endpoint }));
-    this.#context.detach(response.forward(this.#context.marks(facts)).finally(free));
+    this.#context.detach(response.forward(this.#context.marks({ ...facts, isOutcomeUnknown })).finally(free));
     const last = recorded ?? (await recording);
-    this.#context.report(facts.status, "error" in last ? last.error : undefined);
+    this.#report(facts.status, "error" in last ? last.error : undefined);
+  }
+
+  /** Passes on a body that is not stored. Its handler may have its effect at the end, so nothing is recorded before. */
+  async #sendAndRecord(response: HeldResponse, reason: Unavailable, isOutcomeUnknown: boolean): Promise<void> {
+    const { exchange, shared } = this.#context;
+    const hash = reason === "size-exceeded" ? createSha256() : undefined;
+    const marks = this.#context.marks({ status: "executed", unavailable: reason, isOutcomeUnknown });
+    const sending = response.forward(marks, hash && ((chunk) => hash.update(chunk)));
+    this.#context.detach(sending.finally(() => shared.responses.free(this.#share)));
+    const record = async (end: BodyEnd | undefined) => {
+      const digest = end === "ended" && hash ? hex(hash.digest()) : undefined;
+      return this.#record(encodeOutcome(response.status, reason, digest), reason, isOutcomeUnknown);
+    };
+    // A body with a length exists already, like a file, so its work is done even if its caller does not read all of it.
+    const isReady = hash !== undefined && valuesOf(response.headers, "content-length").length > 0;
+    const working = sending.then(() => (isReady ? undefined : exchange.handlersEnded?.()));
+    const ending = Promise.race([response.bodyEnd, working.then(() => undefined)]);
+    let end = await within(this.#keepalive.until - now(), ending).catch(() => "broken" as const);
+    if (end === "ended" || (isReady && end !== "broken")) return this.#reportRecord(await record(end));
+    // A handler whose end cannot be seen has the rest of its lease.
+    this.#keepalive.stop();
+    end ??= await within(this.#grant.remainingMs, response.bodyEnd);
+    if (end === "ended") return this.#reportRecord(await record(end));
+    this.#report(end === "broken" ? "died" : "unknown");
+    this.#context.detach(response.bodyEnd.then((late) => (late === "ended" ? record(late) : undefined)));
+  }
+
+  /** Releases the key for other credentials. The store replays the response to those that got it. */
+  async #refuse(response: HeldResponse): Promise<void> {
+    const { shared } = this.#context;
+    const { status, headers } = response;
+    const body = await this.#buffer(response);
+    if (body === "failed") return this.#leaveBroken(response);
+    const [envelope] =
+      typeof body === "string"
+        ? [encodeOutcome(status, body)]
+        : this.#encode({ status, headers, body, trailers: response.trailers() });
+    const verdict = await this.#release(false, envelope);
+    this.#report(verdict);
+    const sending = response.forward(this.#context.marks({ status: verdict }));
+    this.#context.detach(sending.finally(() => shared.responses.free(this.#share)));
   }
 
   /** Lets a retry run at once. A Release says that nothing was executed, and a lapse flags the next attempt. */
-  async #release(mayHaveExecuted: boolean): Promise<"released" | "unknown"> {
+  async #release(mayHaveExecuted: boolean, refusal?: Envelope): Promise<"released" | "unknown"> {
     this.#keepalive.stop();
-    const ending = mayHaveExecuted ? this.#keepalive.stopAndLapse() : this.#grant.release();
+    const ending = mayHaveExecuted ? this.#keepalive.stopAndLapse() : this.#sendRelease(refusal);
     const result = await within(this.#context.shared.recordLimitMs, ending).catch(() => undefined);
-    return result?.held ? "released" : "unknown";
+    return result?.held && !(mayHaveExecuted && this.#grant.holds) ? "released" : "unknown";
   }
 
-  /** The release follows the note even if the response has left by then, or a slow store would hold a limiter's keys. */
-  async #releaseWithNote(execution: Execution): Promise<"released" | "unknown"> {
-    const { shared } = this.#context;
-    const noting = noteThrownStatus(shared, this.#reserve, execution);
-    const ending = noting.then((isNoted) => (isNoted ? this.#release(false) : undefined));
-    return (await within(shared.recordLimitMs, ending)) ?? "unknown";
+  async #sendRelease(refusal: Envelope | undefined): Promise<Held> {
+    const { caller } = this.#reserve;
+    if (!refusal || !caller) return this.#grant.release();
+    const send = (envelope: Envelope) => this.#grant.refuse(this.#annotate(envelope, false), caller);
+    return send(refusal).catch((error) => {
+      if (!isEnvelopeRefused(error)) throw error;
+      return send(encodeOutcome(refusal.status, "size-exceeded"));
+    });
   }
 
-  /** An exception stops no other promise, so the lease runs out. One that is a response ends it at once. */
-  async #endAfterException({ chosen }: Execution): Promise<void> {
-    const { exchange, rules, shared } = this.#context;
-    if (chosen?.graceMs) return this.#keepalive.stopAndHold(chosen.graceMs);
-    if (!exchange.hasThrownResponse || rules.keepsLease || chosen?.disposition === "lapses") return;
-    const lapsing = this.#keepalive.stopAndLapse({ mayRelease: rules.onLapse === "regrant" });
-    await within(shared.recordLimitMs, lapsing).catch(() => {});
+  /** Stores a problem in place of the response that the framework will make of the exception, or lets the key lapse. */
+  async #endWithoutResponse(): Promise<void> {
+    const { exchange, shared } = this.#context;
+    const { chosen } = this.#execution;
+    this.#report("died");
+    const isFailed = exchange.hasThrown && !chosen && !this.#upload?.hasFailed;
+    const isStored = isFailed && judgeException(this.#circumstances) === "stored_failure";
+    const ending = isStored ? this.#recordFailure() : chosen?.graceMs && this.#keepalive.stopAndHold(chosen.graceMs);
+    if (ending) await within<unknown>(shared.recordLimitMs, ending);
+    exchange.rethrow?.();
+    await ending;
   }
 
-  #leaveUnknown(response: HeldResponse, verdict: "died" | "unknown"): void {
-    this.#context.report(verdict);
+  #recordFailure(): Promise<Recorded> {
+    return this.#record(this.#context.problem({ code: "handler-failed" }), undefined, true);
+  }
+
+  #leaveBroken(response: HeldResponse): void {
+    this.#context.shared.responses.free(this.#share);
+    this.#report("died");
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
   }
 
-  /** Holds the key while a handler runs whose caller has a failure already, and stores its response for the retries. */
-  async #follow({ ended, late }: RunningWork, mayRelease: boolean): Promise<void> {
+  /** Keeps the key while a handler runs whose caller has a failure already, and stores its response for the retries. */
+  async #follow(response: HeldResponse, { ended, late }: RunningWork, ending: Ending): Promise<void> {
+    this.#report("unknown");
+    this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
     // A handler whose end cannot be seen has the rest of its lease.
     if (!ended) this.#keepalive.stop();
     const limitMs = ended ? this.#keepalive.until - now() : this.#grant.remainingMs;
@@ -203,28 +241,30 @@ export class Completion {
       limitMs,
       Promise.race([late, ended ?? late]).then((arrived) => ({ arrived })),
     );
-    if (end?.arrived && this.#storesLate(end.arrived))
-      this.#reportRecord(await this.#record(...this.#encode(end.arrived)));
-    else if (end && mayRelease) await this.#release(true);
+    if (!end) return;
+    const { arrived } = end;
+    if (arrived && this.#endingOfLate(arrived) === "stored") await this.#recordLate(arrived, false);
+    else if (ending === "failed" || ending === "released") await this.#release(true);
+    // Only a response from an error is known to be that of a timeout. The handler may have sent this one itself.
+    else if (ending === "stored_failure" && !response.isFromError) await this.#recordFailure();
   }
 
-  #storesLate(response: WholeResponse): boolean {
-    if (response.status >= 500 || this.#answersBrokenBody(response.status)) return false;
-    return this.#endingOfWhole(response).disposition === "stored";
+  #endingOfLate(response: WholeResponse): Ending {
+    const { headers, body } = response;
+    const call = isGrpcWeb(response) ? (statusInHeaders(headers) ?? statusInBody(headers, body)) : undefined;
+    return this.#judge(response, call);
   }
 
-  #endingOfWhole(response: WholeResponse): Ending {
-    const { status, headers, body } = response;
-    const code = isGrpcWeb(response) ? (statusInHeaders(headers) ?? statusInBody(headers, body)) : undefined;
-    return code === undefined ? endingOfStatus(status, this.#context.rules) : endingOfCall(code, this.#context.rules);
+  async #recordLate(response: WholeResponse, isOutcomeUnknown: boolean): Promise<void> {
+    this.#reportRecord(await this.#record(...this.#encode(response), isOutcomeUnknown));
   }
 
   /** The lease is extended for the grace period before the response leaves, so that a retry finds the key held. */
-  async #lapse(response: HeldResponse, execution: Execution): Promise<void> {
+  async #lapse(response: HeldResponse): Promise<void> {
     const { shared } = this.#context;
-    const { graceMs = 0, late } = execution.chosen ?? {};
+    const { graceMs = 0, late } = this.#execution.chosen ?? {};
     const graceEnd = now() + graceMs;
-    this.#context.report("unknown");
+    this.#report("unknown");
     const holding = this.#keepalive.stopAndHold(graceMs);
     if (graceMs > 0) await within(shared.recordLimitMs, holding);
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
@@ -232,9 +272,10 @@ export class Completion {
     const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
     const arrived = reading && (await within(graceEnd - now(), reading));
     if (!arrived) return;
-    const { disposition, mayHaveExecuted = false } = this.#endingOfWhole(arrived);
-    if (disposition === "released") this.#context.report(await this.#release(mayHaveExecuted));
-    if (disposition === "stored") this.#reportRecord(await this.#record(...this.#encode(arrived)));
+    const ending = this.#endingOfLate(arrived);
+    if (ending === "stored" || ending === "stored_failure") return this.#recordLate(arrived, ending !== "stored");
+    const refusal = ending === "refused" ? this.#encode(arrived)[0] : undefined;
+    if (ending !== "lapses") this.#report(await this.#release(ending === "failed", refusal));
   }
 
   /** Of a request that was compared in part no response is replayed: another request may have the same beginning. */
@@ -251,7 +292,7 @@ export class Completion {
     const isPage = valuesOf(response.headers, "content-type")[0]?.startsWith("text/html");
     for (const [name] of response.headers) {
       const isNeeded = name === "set-cookie" || (isPage && PAGE_HEADERS.includes(name));
-      if (isNeeded && !rules.headers.includes(name)) shared.warnOnce(`${UNSTORED}: ${name}`, { endpoint });
+      if (isNeeded && !selectsHeader(rules, name)) shared.warnOnce(`${UNSTORED}: ${name}`, { endpoint });
     }
     const envelope = encodeResponse(response, rules);
     if (rules.headers.includes("set-cookie"))
@@ -259,7 +300,16 @@ export class Completion {
     return envelope;
   }
 
-  async #record(envelope: Envelope, unavailable: Unavailable | undefined): Promise<Recorded> {
+  #annotate(envelope: Envelope, isOutcomeUnknown: boolean): Envelope {
+    return annotate(envelope, { isOutcomeUnknown, requestSha256: this.#upload?.sha256 });
+  }
+
+  async #record(
+    response: Envelope,
+    unavailable: Unavailable | undefined,
+    isOutcomeUnknown: boolean,
+  ): Promise<Recorded> {
+    const envelope = this.#annotate(response, isOutcomeUnknown);
     try {
       const { retentionMs } = this.#context.rules;
       const { recorded, expiresAt } = await completePersistently(this.#grant, this.#keepalive, envelope, retentionMs);
@@ -272,7 +322,7 @@ export class Completion {
       if (unavailable || !isEnvelopeRefused(error)) return { status: "unrecorded", error };
       this.#context.shared.warnOnce(ENVELOPE_REFUSED, { endpoint: this.#context.endpoint, error });
       // The outcome alone always fits.
-      return this.#record(encodeOutcome(envelope.status, "size-exceeded"), "size-exceeded");
+      return this.#record(encodeOutcome(envelope.status, "size-exceeded"), "size-exceeded", isOutcomeUnknown);
     }
   }
 
@@ -284,7 +334,13 @@ export class Completion {
   }
 
   #reportRecord(recorded: Recorded): void {
-    if (recorded.status === "unrecorded") this.#context.report("unrecorded", recorded.error);
-    else this.#context.report("executed");
+    if (recorded.status === "unrecorded") this.#report("unrecorded", recorded.error);
+    else this.#report("executed");
+  }
+
+  /** The verdict of an exception is `died`, whether its key is completed or lapses. */
+  #report(verdict: Verdict, error?: unknown): void {
+    if (!this.#hasDied || verdict === "unrecorded") this.#context.report(verdict, error);
+    this.#hasDied ||= verdict === "died";
   }
 }

@@ -62,8 +62,9 @@ export class ContractCache {
   ): Promise<Contract | undefined> {
     if (!named?.pathPrefixes?.some((prefix) => pathName.startsWith(prefix))) return undefined;
     const found = await this.get(tenant, pathName, ownStage);
-    if (!found?.policy || found.onLapse !== "hold" || ["off", "observe"].includes(found.stage)) return undefined;
-    return { ...named, policy: found.policy, onLapse: "hold" };
+    if (!found?.policy || found.onLapse !== "hold" || found.holdByDefault) return undefined;
+    if (["off", "observe"].includes(found.stage)) return undefined;
+    return { ...named, policy: found.policy, onLapse: "hold", holdByDefault: false };
   }
 
   async #fetch(entry: Entry, tenant: string, endpoint: string): Promise<void> {

@@ -11,6 +11,9 @@ export type Sink = (chunk: Uint8Array) => boolean;
 /** Why a sink gets no more chunks. */
 export type TapEnd = "ended" | "stopped" | "broken";
 
+/** How the body of a response has ended. `dropped`: it was cancelled because its caller has left. */
+export type BodyEnd = "ended" | "broken" | "dropped";
+
 /** One request, until its response. The core calls either `pass`, or `respond`, or `execute`. */
 export interface Exchange<Request> {
   /** The framework's request, for the callbacks of the application. */
@@ -38,12 +41,17 @@ export interface Exchange<Request> {
   watchBody?(onChunk: (chunk: Uint8Array) => void, onEnd: () => void): void;
   /** Call it before `execute`, if `tapBody` has not seen the end of the body. */
   watchUpload(): Upload;
+  /** Reads the body in the application's place, and returns its SHA-256; `undefined` if it breaks off. */
+  digestBody(): Promise<string | undefined>;
   /** Calls the application, and leaves the response to it. */
   pass(): void;
   /** Calls the application at once, and holds its response back. `undefined` if it failed without one. */
   execute(execution: Execution | undefined): Promise<HeldResponse | undefined>;
-  /** The application has thrown what is its framework's way to redirect or refuse a request. */
-  readonly hasThrownResponse?: boolean;
+  /** `execute` has no response because the application threw. With an execution, the exception waits for `rethrow`. */
+  readonly hasThrown?: boolean;
+  rethrow?(): void;
+  /** Resolves when no handler is known to run any more. */
+  handlersEnded?(): Promise<void>;
   /** The work of a handler that is known to run on after the held response. Absent where that cannot be known. */
   runningWork?(): Promise<RunningWork | undefined>;
   /** Sends a response in place of the application's. Resolves when it has left, or the caller has. */
@@ -54,6 +62,8 @@ export interface Exchange<Request> {
 export interface Upload {
   /** The body has broken off, and the application was reading it or has tried since. */
   readonly hasFailed: boolean;
+  /** The digest of the body in hex, once all of it has arrived. */
+  readonly sha256?: string | undefined;
 }
 
 /** A handler in whose place something else, such as a timeout, has responded. */
@@ -77,13 +87,15 @@ export interface HeldResponse {
   onLateFailure?(listener: () => void): void;
   /** Calls `listener` if earlier middleware adds a cookie during `forward`, too late for `headers`. */
   onLateCookie?(listener: () => void): void;
+  /** Resolves when the application has ended the body or given it up, which may be long after its caller has left. */
+  readonly bodyEnd: Promise<BodyEnd>;
   /** The trailers, once the body has ended. */
   trailers(): HeaderLines;
   /** Shows the body to `sink` without consuming it. */
   tapBody(sink: Sink): Promise<TapEnd>;
   /**
    * Sends it with `marks`, the rest of its body as it comes, and shows the whole body to `observer`. Resolves when it
-   * has left, or the caller has: with true if the observer saw the body to its end.
+   * has left, or the caller has.
    */
-  forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<boolean>;
+  forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<void>;
 }

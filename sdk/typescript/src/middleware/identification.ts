@@ -46,6 +46,6 @@ export async function identify(
   // Otherwise only the client would learn that a key source covers an upload.
   if (found && "code" in found && found.code === "key-invalid" && found.detail.startsWith(READ_FROM))
     context.shared.warnOnce(UNREADABLE, { endpoint: context.endpoint });
-  const mayPass = rules.stage === "optional" && !rules.webhook;
+  const mayPass = rules.webhook ? !found && source.hasNoEvent?.(request) : rules.stage === "optional";
   return { found, admitted: found ?? (mayPass ? undefined : { code: "key-missing", place }) };
 }

@@ -2,9 +2,8 @@
 
 import { COMPLETION_LIMIT_MS } from "../client/lease.js";
 import type { StoreClient } from "../client/store-client.js";
-import { isSafeMethod } from "../http/admission.js";
-import { CREDENTIALS } from "../http/cookies.js";
-import { endpointName } from "../http/headers.js";
+import { isKeyedWrite, isSafeMethod } from "../http/admission.js";
+import { endpointName, keyHeaderOf } from "../http/headers.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
 import { type KeySource, keySourceOf } from "../http/key-source.js";
 import { DEFAULT_PAGES, OVERLOADED, type Refusal } from "../http/refusals.js";
@@ -22,7 +21,6 @@ import type { Exchange } from "./exchange.js";
 import { type Identification, identify } from "./identification.js";
 import type { MiddlewareOptions, RequestEvent, Settling } from "./options.js";
 import { ProtectedRequest } from "./protected-request.js";
-import type { Receiver } from "./receivers.js";
 import { RequestContext, type Shared } from "./request-context.js";
 import { RequestCount } from "./request-count.js";
 import { observe } from "./shadow.js";
@@ -39,12 +37,9 @@ const MAX_REPORT_PERIOD_MS = 60_000;
 const CHANGING_METHODS = ["POST", "PUT", "PATCH", "DELETE"];
 const HIDDEN_PATH =
   "the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy";
-const UNPROTECTED_METHOD =
-  "a request has a key, but its method is not protected, so a retry runs again, without a flag: " +
-  "add the method to methods";
-const UNSCOPED =
-  "requests have credentials, but their keys have no scope: " +
-  `a caller who sends another's key and request gets that response; set scope. A new scope ${CHANGES_KEYS}`;
+const UNNAMED_WEBHOOK =
+  "a webhook with a sender needs an endpoint: give it a name that no other receiver of the tenant has. " +
+  "One that is in use keeps its present name, such as POST /hooks/stripe, so that earlier events stay known";
 
 /** A request that passes several middlewares is counted by the first one. */
 const counted = new WeakSet<object>();
@@ -83,6 +78,8 @@ export class Middleware<Request extends object> implements Settling {
       throw new TypeError("scope is no function: pass one that returns the authenticated caller of a request");
     this.#options = options;
     this.#source = keySourceOf(options.key, options.webhook);
+    // Two services that receive one event at the same path would share its key, and the second would skip it.
+    if (this.#source?.webhook && !options.endpoint) throw new TypeError(UNNAMED_WEBHOOK);
     this.#handled = (options.webhook ?? options.scope ?? options.key) && new WeakSet();
     this.#reporter = reporterOf(client, options);
     this.#methods = (options.methods ?? ["POST", "PATCH"]).map((method) => method.toUpperCase());
@@ -122,8 +119,7 @@ export class Middleware<Request extends object> implements Settling {
    */
   async handle(exchange: Exchange<Request>): Promise<void> {
     this.#handled?.add(exchange.request);
-    const isMethodProtected = this.#methods.includes(exchange.method);
-    const { tenant, context } = await this.#contextOf(exchange, isMethodProtected);
+    const { tenant, context, isMethodProtected } = await this.#contextOf(exchange);
     let reporting: Promise<void> | undefined;
     try {
       const identification = await identify(context, this.#source, isMethodProtected);
@@ -154,16 +150,13 @@ export class Middleware<Request extends object> implements Settling {
     request: Request,
     context: RequestContext,
     tenant: string | undefined,
-    { found, admitted, unverified }: Identification,
+    { admitted, unverified }: Identification,
   ): Promise<void> {
     const { exchange, rules } = context;
     if (unverified) return context.refuse(unverified);
     if (!admitted) {
       if (this.#methods.includes(exchange.method) && rules.stage !== "off") context.report("no-key");
       else context.count?.addVerdict("passed");
-      // A caller that sends a key believes that it may retry.
-      if (found && rules.stage !== "off" && !this.#methods.includes(exchange.method))
-        this.#shared.warnOnce(UNPROTECTED_METHOD, { endpoint: context.endpoint, method: exchange.method });
       return exchange.pass();
     }
     if ("code" in admitted) return this.#turnDown(context, admitted);
@@ -172,20 +165,10 @@ export class Middleware<Request extends object> implements Settling {
     const consumed = context.checkBody();
     if (consumed) return this.#turnDown(context, consumed);
     context.keyLine = admitted.line;
-    const sent = admitted.key;
-    const key = scope ? scopedKey(scope, sent) : sent;
+    context.isScoped = Boolean(scope);
+    const key = scope ? scopedKey(scope, admitted.key) : admitted.key;
     if (rules.stage === "observe") return this.#observe(context, tenant, key);
-    if (!scope) this.#warnOfCredentials(context);
-    const mark = this.#source?.webhook?.mark(exchange, sent);
-    await this.#protect(context, tenant, key, scope && mark ? { scope, sent, mark } : undefined);
-  }
-
-  #warnOfCredentials({ endpoint, exchange, rules }: RequestContext): void {
-    if (typeof this.#options.tenant === "function") return;
-    for (const [header] of exchange.headers) {
-      if (CREDENTIALS.includes(header) && !rules.comparedHeaders?.includes(header))
-        this.#shared.warnOnce(UNSCOPED, { endpoint, header });
-    }
+    await this.#protect(context, tenant, key);
   }
 
   /** `undefined` if keys have no scope; empty if the request needs one and has none. */
@@ -199,7 +182,7 @@ export class Middleware<Request extends object> implements Settling {
     return scope && webhook ? `${endpoint} ${scope}` : scope;
   }
 
-  async #contextOf(exchange: Exchange<Request>, isMethodProtected: boolean) {
+  async #contextOf(exchange: Exchange<Request>) {
     const { request, method, target } = exchange;
     const { defaultTenant } = this.#shared.client;
     const { tenant: tenantOf = defaultTenant, endpoint: endpointOf, rules: rulesOf = {} } = this.#options;
@@ -209,7 +192,10 @@ export class Middleware<Request extends object> implements Settling {
     const endpoint = named ?? pathName;
     const options = typeof rulesOf === "function" ? rulesOf({ tenant, endpoint, request }) : rulesOf;
     if (options !== rulesOf) checkRuleOptions(options);
-    const needsContract = tenant && options.stage !== "off" && (isMethodProtected || options.profile === "oasis");
+    const isMethodProtected =
+      this.#methods.includes(method) ||
+      isKeyedWrite(exchange, this.#source?.headers ?? [keyHeaderOf(options.profile ?? "default")]);
+    const needsContract = tenant && options.stage !== "off" && isMethodProtected;
     const contract = needsContract ? await this.#shared.contracts.get(tenant, endpoint, options.stage) : undefined;
     const ofPath =
       tenant && pathName !== endpoint && (await this.#pathContracts.ofPath(tenant, pathName, contract, options.stage));
@@ -217,7 +203,7 @@ export class Middleware<Request extends object> implements Settling {
     if (ofPath && webhook) this.#shared.warnOnce(HIDDEN_PATH, { endpoint, policy: ofPath.policy });
     const applied = (!webhook && ofPath) || contract;
     const rules = resolveRules(applied, webhook ? withWebhookDefaults(options) : options, webhook);
-    return { tenant, context: new RequestContext(this.#shared, exchange, endpoint, rules) };
+    return { tenant, isMethodProtected, context: new RequestContext(this.#shared, exchange, endpoint, rules) };
   }
 
   /** Refuses a request, or at the stage `observe` only counts the refusal. */
@@ -238,17 +224,12 @@ export class Middleware<Request extends object> implements Settling {
     this.#observed--;
   }
 
-  async #protect(context: RequestContext, tenant: string, key: string, receiver: Receiver | undefined): Promise<void> {
+  async #protect(context: RequestContext, tenant: string, key: string): Promise<void> {
     const { rules } = context;
     const compared = await context.bufferBody();
     if ("code" in compared) return context.refuse(compared);
     if (this.#protected.size >= this.#limits.maxProtected) return context.refuse(OVERLOADED);
-    const request = new ProtectedRequest(
-      context,
-      context.reserveCall(tenant, key, compared),
-      receiver,
-      compared.partial,
-    );
+    const request = new ProtectedRequest(context, context.reserveCall(tenant, key, compared), compared.partial);
     const running = request.run().catch((error) => this.#logDefect(error));
     // A handler that never responds has lost its key long before this limit, and must not keep its place for ever.
     const ended = untilGivenUp(rules.waitMs + rules.workLimitMs + 2 * COMPLETION_LIMIT_MS, running);

@@ -32,21 +32,24 @@ export interface MiddlewareOptions<Request> {
   tenant?: string | ((request: Request) => string | undefined | Promise<string | undefined>) | undefined;
   /**
    * The authenticated caller, such as the id of a user. Each scope has its own keys, so no caller gets the response of
-   * another. A request without one gets 401. Default: all callers of a tenant share its keys.
+   * another. A request without one gets 401. Default: a key belongs to the credentials that first used it.
    */
   scope?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
   /** Where a request has its key. Default: the header of the profile, such as `Idempotency-Key`. */
   key?: KeyOptions | undefined;
   /** Takes the id of each delivery as its key, and verifies the signature of a `sender`. It excludes `key`. */
   webhook?: WebhookOptions | UnverifiedWebhookOptions | undefined;
-  /** The name that selects the policy. Requests are compared by it. Default: method and path, without the query. */
+  /**
+   * The name that selects the policy. Requests are compared by it. A webhook with a `sender` needs one. Default: method
+   * and path, without the query.
+   */
   endpoint?: string | ((request: Request) => string) | undefined;
   /** Overrides of the store's contract, for all endpoints or for each request. */
   rules?:
     | RuleOptions
     | ((subject: { tenant: string | undefined; endpoint: string; request: Request }) => RuleOptions)
     | undefined;
-  /** The protected methods. Default: POST and PATCH. */
+  /** The methods for which a stage requires a key. Other writes are protected if they have one. Default: POST and PATCH. */
   methods?: readonly string[] | undefined;
   /** The URL prefix of the error pages, for `type` and `Link`. Default: `/errors/`. */
   pages?: string | undefined;

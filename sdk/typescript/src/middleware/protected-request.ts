@@ -6,31 +6,28 @@ import { mayRunAfter, reachesGate } from "../client/gate.js";
 import type { Grant } from "../client/grant.js";
 import { Keepalive } from "../client/lease.js";
 import type { Outcome } from "../client/store-client.js";
-import type { Reserve } from "../client/types.js";
+import type { Replay, Reserve } from "../client/types.js";
 import { Execution } from "../execution.js";
 import { hasGrpcWebType } from "../http/grpc-web.js";
 import { type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
+import { annotationsOf } from "../http/stored-response.js";
 import { within } from "../platform/timers.js";
 import { Completion } from "./completion.js";
-import { KeySearch, type Receiver } from "./receivers.js";
 import { findRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
-import { mayFollowThrownStatus } from "./thrown-statuses.js";
 
 export class ProtectedRequest {
   readonly #context: RequestContext;
-  readonly #search: KeySearch | undefined;
   /** The body is longer than its buffered part, so the rest may still break. */
   readonly #isUploading: boolean;
-  #reserve: Reserve;
+  readonly #reserve: Reserve;
   #keepalive: Keepalive | undefined;
   #isAbandoned = false;
 
-  constructor(context: RequestContext, reserve: Reserve, receiver: Receiver | undefined, isUploading: boolean) {
+  constructor(context: RequestContext, reserve: Reserve, isUploading: boolean) {
     this.#context = context;
     this.#reserve = reserve;
     this.#isUploading = isUploading;
-    this.#search = receiver && new KeySearch(context, receiver);
   }
 
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
@@ -38,35 +35,22 @@ export class ProtectedRequest {
     const context = this.#context;
     let outcome: Outcome;
     try {
-      // A receiver does not wait for the attempt of another.
-      const waitMs = this.#search ? 0 : this.#reserve.waitMs;
-      const otherKey = this.#search?.secondKey.bind(this.#search);
-      const failsOpen = context.rules.fail === "open" ? { otherKey } : undefined;
-      outcome = await context.shared.client.reserve({ ...this.#reserve, waitMs, isNewRequest: true, failsOpen });
+      const failsOpen = context.rules.fail === "open";
+      outcome = await context.shared.client.reserve({ ...this.#reserve, isNewRequest: true, failsOpen });
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
       if (error.code === "request-not-comparable") return this.#redirectOrRefuse(refusalOfError(error), error);
       return this.#withoutStore(error);
-    }
-    if (this.#search) {
-      try {
-        const found = await this.#search.run(this.#reserve, outcome);
-        if (!found) return context.refuse({ code: "key-reused" });
-        this.#reserve = found.reserve;
-        outcome = found.outcome;
-      } catch (error) {
-        if (!(error instanceof HoldfastError)) throw error;
-        if (error.code === "overloaded") return this.#withoutStore(error);
-        // The event may have been handled, so it is not executed even where the rules fail open.
-        return context.refuse(refusalOfError(error), error);
-      }
     }
     context.setEpoch(outcome.epoch);
     if (outcome.outcome === "granted") return this.#execute(outcome.grant);
     if (outcome.outcome === "mismatch") {
       return this.#redirectOrRefuse({ code: "key-reused", isMessage: hasGrpcWebType(context.exchange.headers) });
     }
-    const refusal = outcome.outcome === "replay" ? context.replay(outcome, this.#reserve) : refusalOfDenial(outcome);
+    if (outcome.outcome === "other_caller") return this.#redirectOrRefuse(refusalOfDenial(outcome));
+    if (outcome.outcome !== "replay") return context.refuse(refusalOfDenial(outcome));
+    const difference = this.#isUploading ? await this.#compareWholeBody(outcome) : undefined;
+    const refusal = difference ?? context.replay(outcome, this.#reserve);
     if (refusal) context.refuse(refusal);
   }
 
@@ -74,6 +58,16 @@ export class ProtectedRequest {
   async abandon(): Promise<void> {
     this.#isAbandoned = true;
     await this.#keepalive?.stopAndHold(this.#context.rules.workAfterStopMs);
+  }
+
+  /** The store has compared only the beginning. Another request must not be told that it was executed. */
+  async #compareWholeBody({ envelope }: Replay): Promise<Refusal | undefined> {
+    const { exchange, rules } = this.#context;
+    const { requestSha256 } = annotationsOf(envelope);
+    if (!requestSha256) return undefined;
+    const sha256 = await within(rules.workLimitMs, exchange.digestBody());
+    if (!sha256) return { code: "request-unreadable" };
+    return sha256 === requestSha256 ? undefined : { code: "key-reused", isMessage: hasGrpcWebType(exchange.headers) };
   }
 
   /** The key is bound to another request, which may be the one that followed a redirect of this one. */
@@ -111,14 +105,12 @@ export class ProtectedRequest {
     if (error.code !== "overloaded") return true;
     // An overloaded store may refuse a replay too, so it has to show that the key is unused.
     const { tenant, key } = this.#reserve;
-    const isFree = await this.#context.shared.client.showsUnused(tenant, key);
-    return isFree && !(await this.#search?.mayHaveSecondReceiver(tenant));
+    return this.#context.shared.client.showsUnused(tenant, key);
   }
 
   async #execute(grant: Grant): Promise<void> {
     const { exchange, rules, shared } = this.#context;
-    const mayHaveRun = (await this.#search?.mayHaveRunElsewhere(grant)) || (await mayFollowThrownStatus(shared, grant));
-    const execution = new Execution(grant, shared.client.log, exchange.headers, shared.pages, mayHaveRun);
+    const execution = new Execution(grant, shared.client.log, exchange.headers, shared.pages);
     const isCallerGone = exchange.isCallerGone();
     if (isCallerGone || this.#isAbandoned || !grant.tryStart()) {
       // Nothing was executed. If the release fails, the lease expires.
@@ -132,7 +124,9 @@ export class ProtectedRequest {
     this.#keepalive = keepalive;
     try {
       const response = await exchange.execute(execution);
-      await new Completion(this.#context, this.#reserve, grant, keepalive, upload).finish(response, execution);
+      await new Completion(this.#context, { reserve: this.#reserve, grant, keepalive, execution, upload }).finish(
+        response,
+      );
     } finally {
       execution.hasEnded = true;
       keepalive.stop();

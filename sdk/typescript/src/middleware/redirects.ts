@@ -3,7 +3,7 @@
 // redirect is stored under a child key, and sent in place of that refusal.
 
 import type { Replay, Reserve } from "../client/types.js";
-import { isRedirect } from "../http/rules.js";
+import { isRedirect } from "../http/ending.js";
 import { encodeResponse } from "../http/stored-response.js";
 import { childKey } from "../keys.js";
 import { EMPTY } from "../platform/bytes.js";
@@ -36,5 +36,6 @@ export async function findRedirect(context: RequestContext, reserve: Reserve): P
 
 /** The same request under the key of its redirect. */
 function ofRedirect({ exchange }: RequestContext, reserve: Reserve): Reserve {
-  return { ...reserve, key: childKey(reserve.key, `redirect ${exchange.target.split("?", 1)[0]}`), waitMs: 0 };
+  const key = childKey(reserve.key, `redirect ${exchange.target.split("?", 1)[0]}`);
+  return { ...reserve, key, waitMs: 0, repeatable: true };
 }

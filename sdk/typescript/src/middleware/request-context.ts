@@ -1,12 +1,21 @@
 // One request with its endpoint and rules: what every stage of its processing needs.
 
 import type { StoreClient } from "../client/store-client.js";
-import type { HomeEpoch, Replay, Reserve } from "../client/types.js";
+import type { Envelope, HomeEpoch, Replay, Reserve } from "../client/types.js";
+import { callerDigest, credentialsOf, hostNameOf } from "../http/caller.js";
 import { replayedCookies } from "../http/cookies.js";
-import { describedHeaders, type MarkFacts, type Marks, marksOf, productOf, withMarks } from "../http/headers.js";
+import {
+  describedHeaders,
+  LIMITER_HINT,
+  type MarkFacts,
+  type Marks,
+  marksOf,
+  productOf,
+  withMarks,
+} from "../http/headers.js";
 import { OVERLOADED, problemResponse, type Refusal } from "../http/refusals.js";
 import type { Rules } from "../http/rules.js";
-import { decodeEnvelope } from "../http/stored-response.js";
+import { annotationsOf, decodeEnvelope } from "../http/stored-response.js";
 import type { Log } from "../log.js";
 import { EMPTY } from "../platform/bytes.js";
 import { bufferRequest, type ComparedBody, type MemoryBudget } from "./buffering.js";
@@ -39,6 +48,9 @@ export class RequestContext {
   epoch: string | undefined;
   /** The value of the key's header as it was sent, once it is read. */
   keyLine = "";
+  isScoped = false;
+  /** Known once the Reserve call is made. */
+  hasCredentials = false;
   /** Absent if the request is not counted for the traffic reports. */
   count: RequestCount | undefined;
   readonly #share = { bytes: 0 };
@@ -85,10 +97,20 @@ export class RequestContext {
   /** The Reserve call. Of headers that exceed the limits of a node, only the compared ones are sent. */
   reserveCall(tenant: string, key: string, compared: ComparedBody): Reserve {
     const { method, target: path, headers: all } = this.exchange;
-    const { clientHeader, comparedHeaders, leaseMs, waitMs } = this.rules;
+    const { clientHeader, comparedHeaders, leaseMs, waitMs, repeatable } = this.rules;
     const failsClosed = this.rules.fail !== "open";
     const clientVersion = productOf(all, clientHeader);
-    const call = { tenant, key, endpoint: this.endpoint, leaseMs, waitMs, failsClosed, clientVersion };
+    const call = {
+      tenant,
+      key,
+      endpoint: this.endpoint,
+      leaseMs,
+      waitMs,
+      failsClosed,
+      clientVersion,
+      repeatable,
+      ...this.#callerOf(key),
+    };
     // A sender may change the body of a webhook between deliveries.
     if (this.rules.webhook) return { ...call, digest: ZERO_DIGEST };
     const headers =
@@ -97,15 +119,18 @@ export class RequestContext {
     return { ...call, request: { method, path, headers, ...compared } };
   }
 
-  marks(facts: Pick<MarkFacts, "status" | "expiresAt" | "unavailable">): Marks {
+  marks(facts: Pick<MarkFacts, "status" | "expiresAt" | "unavailable" | "isOutcomeUnknown">): Marks {
     return marksOf({ ...facts, profile: this.rules.profile, keyLine: this.keyLine, epoch: this.epoch });
   }
 
   refuse(refusal: Refusal, error?: unknown, verdict: Verdict = refusal.code): void {
-    const { pages, challenge } = this.shared;
     this.report(verdict, error);
-    const problem = problemResponse(refusal, { rules: this.rules, pages, challenge, epoch: this.epoch });
-    this.detach(this.exchange.respond(problem));
+    this.detach(this.exchange.respond(this.problem(refusal, this.epoch)));
+  }
+
+  problem(refusal: Refusal, epoch?: string): Envelope {
+    const { pages, challenge } = this.shared;
+    return problemResponse(refusal, { rules: this.rules, pages, challenge, epoch });
   }
 
   /** Sends a stored response. Returns the refusal instead, if it cannot be sent. */
@@ -116,11 +141,13 @@ export class RequestContext {
     // A sender reads only the status, and would retry a refusal for days.
     const isHandled = unavailable && this.rules.webhook && envelope.status >= 200 && envelope.status <= 299;
     const stored = isHandled ? { status: envelope.status, headers: [], body: EMPTY } : decoded;
-    if ("reason" in stored && request?.partial) return { ...stored, isPartial: true };
+    const { isOutcomeUnknown } = annotationsOf(envelope);
+    if ("reason" in stored) return { ...stored, isPartial: request?.partial === true, isOutcomeUnknown };
     if ("code" in stored) return stored;
     const [{ responses }, share] = [this.shared, { bytes: 0 }];
     if (!responses.take(share, stored.body.length)) return OVERLOADED;
-    const marks = this.marks({ status: "replayed", expiresAt, unavailable });
+    const marks = this.marks({ status: "replayed", expiresAt, unavailable, isOutcomeUnknown });
+    if (stored.status === 429 && !isOutcomeUnknown) Object.assign(marks, LIMITER_HINT);
     this.report("replayed", undefined, replay);
     const cookies = replayedCookies(envelope.headers, key, this.exchange.headers);
     if (!cookies) this.shared.warnOnce(WITHHELD, { endpoint: this.endpoint });
@@ -133,5 +160,15 @@ export class RequestContext {
   /** Lets work go on that nothing waits for. A rejection without a handler would end the process. */
   detach(work: Promise<unknown> | undefined): void {
     work?.catch((error) => this.shared.client.log("the idempotency middleware failed", { error }));
+  }
+
+  /** A sender signs each delivery anew, so only the host name tells two receivers of a webhook apart. */
+  #callerOf(key: string): Pick<Reserve, "caller" | "shared"> {
+    const [{ headers, host }, { webhook, sharedKeys }] = [this.exchange, this.rules];
+    if (webhook === "unverified") return {};
+    const credentials = webhook ? "" : credentialsOf(headers);
+    this.hasCredentials = credentials !== "";
+    const caller = callerDigest(key, hostNameOf(headers, host), credentials);
+    return { caller, shared: sharedKeys || (this.isScoped && !webhook) };
   }
 }

@@ -1,18 +1,21 @@
 // Keeps an action of a user, with its key, from before its first send until its outcome is shown. A key in memory is
 // lost with a reload, and the user who then presses Pay again pays twice. Sending is left to the application.
 
+import { checkAtLeast } from "../retry.js";
 import { newKey } from "./fetch.js";
 
 /** Pages have stored their actions under these names, so they never change. */
 const DATABASE = "pending-actions";
 const OBJECT_STORE = "actions";
 const ITEM_PREFIX = "holdfast-action:";
+/** Less than a day, which is the retention at Stripe and of the severity `medium`. */
+const MAX_AGE_MS = 23 * 3_600_000;
 
 /** What every send of an action has to repeat. */
 export interface Action {
   key: string;
   body: string;
-  /** When it was begun, as `Date.now()`. After the endpoint's retention its key would be executed as a new one. */
+  /** When it was begun, as `Date.now()`. */
   createdAt: number;
 }
 
@@ -26,7 +29,19 @@ export interface ActionStorage {
   removeItem(name: string): unknown;
 }
 
-/** The pending actions of a device, by their names. Every method rejects if the storage fails: send nothing then. */
+/** An action is too old to be sent: the service may have forgotten its key, and would execute it as a new one. */
+export class ActionExpiredError extends Error {
+  override readonly name = "ActionExpiredError";
+
+  constructor(readonly action: Action) {
+    super("the pending action is too old to be sent again: let the user check its result, then end it");
+  }
+}
+
+/**
+ * The pending actions of a device, by their names. Every method rejects if the storage fails: send nothing then. `begin`
+ * and `pending` reject with an {@link ActionExpiredError} while the pending action is too old.
+ */
 export interface Actions {
   /** Stores a new action with a new key, and returns it. If one is pending, that one is returned, with its own body. */
   begin(name: string, body: string): Promise<Action>;
@@ -44,9 +59,16 @@ const updates = new Map<string, Promise<unknown>>();
 /**
  * Returns the actions that are kept in `storage`, or by default in IndexedDB.
  *
+ * @param options.maxAgeMs Keep it below the retention of the service. Default: 23 hours.
  * @example const { key, body } = await createActions().begin("checkout", JSON.stringify(order));
  */
-export function createActions(storage?: ActionStorage): Actions {
+export function createActions(storage?: ActionStorage, options: { maxAgeMs?: number | undefined } = {}): Actions {
+  const { maxAgeMs = MAX_AGE_MS } = options;
+  checkAtLeast(0, { maxAgeMs });
+  const unlessExpired = (action: Action | undefined) => {
+    if (action && Date.now() - action.createdAt > maxAgeMs) throw new ActionExpiredError(action);
+    return action;
+  };
   const update = (name: string, change: Change) =>
     storage ? inTurn(name, () => updateItem(storage, ITEM_PREFIX + name, change)) : updateInDatabase(name, change);
   return {
@@ -54,9 +76,9 @@ export function createActions(storage?: ActionStorage): Actions {
       // An object may be serialized to other bytes after a restart, and the service would refuse those.
       if (typeof body !== "string") throw new TypeError("the body is no string: pass the text that is sent");
       const action = { key: newKey(), body, createdAt: Date.now() };
-      return (await update(name, (pending) => pending ?? action)) as Action;
+      return unlessExpired(await update(name, (pending) => pending ?? action)) as Action;
     },
-    pending: (name) => update(name, (pending) => pending),
+    pending: (name) => update(name, (pending) => pending).then(unlessExpired),
     async end(name, { key }) {
       await update(name, (pending) => (pending?.key === key ? undefined : pending));
     },

@@ -15,14 +15,15 @@ export function retryDelayMs(response: Head, nowUnixMs: number): number | undefi
 /**
  * Whether a response ends its operation, so that its key can be forgotten. It does not while it invites a retry or
  * leaves open whether the operation was executed: a 5xx that is not stored, or the problem `outcome-unknown`. The body
- * stays unread.
+ * stays unread. After `Idempotency-Outcome: unknown` or the problem `other-caller`, look the result up.
  */
 export async function isFinal(response: Response): Promise<boolean> {
   const { status, headers } = response;
+  if (headers.get("idempotency-outcome") === "unknown") return true;
+  // These refuse the credentials: after a new login the same key runs, or shows what an earlier send has done.
+  if (status === 401 || status === 403 || status === 407) return false;
   if (isStored(response)) return true;
   if (status >= 500 || invitesRetry(response) || headers.get("idempotency-status") === "unknown") return false;
-  // These refuse the caller before the key is looked at, so they say nothing about an earlier send.
-  if (status === 401 || status === 403 || status === 407) return false;
   if (status !== 409 && status !== 423) return true;
   const problem = await response
     .clone()
@@ -33,14 +34,14 @@ export async function isFinal(response: Response): Promise<boolean> {
 
 function invitesRetry(response: Head): boolean {
   const { status, headers } = response;
+  if (isStored(response) || headers.get("idempotency-outcome") === "unknown") return false;
   const advice = headers.get("stripe-should-retry");
   if (advice === "true" || advice === "false") return advice === "true";
-  if (isStored(response)) return false;
   // A 409 or 423 of the application is an answer; that of a key in progress says when to come back.
   return status === 409 || status === 423 ? headers.has("retry-after") : TRANSIENT_STATUSES.includes(status);
 }
 
 /** Every resend gets the same response. */
-export function isStored({ headers }: Head): boolean {
+function isStored({ headers }: Head): boolean {
   return headers.get("idempotent-replayed") === "true" || headers.get("idempotency-status") === "executed";
 }

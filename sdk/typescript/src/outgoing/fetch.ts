@@ -9,7 +9,7 @@ import { after, sleep } from "../platform/timers.js";
 import { backoffMs, checkAtLeast, RetryBudget, type RetryOptions, retrySettings } from "../retry.js";
 import { retryDelayMs } from "./advice.js";
 import { setKeyOfError, withKeyOnAbort } from "./error-keys.js";
-import { UnansweredRequests } from "./unanswered.js";
+import { type Sent, UnansweredRequests } from "./unanswered.js";
 
 export { isFinal } from "./advice.js";
 export { keyOfError } from "./error-keys.js";
@@ -22,6 +22,9 @@ const KEY_HEADER = "idempotency-key";
 const OWN_KEY =
   "an outgoing call has a key of its own: if that is random, as in Stripe's library, the next attempt repeats the call, " +
   `so pass execution.child(step) as its key. ${REPEATS_CALL}`;
+
+const SECOND_CALL =
+  "so it would have the key of the first call, and get that one's response: give it a name of its own with the option step";
 
 /** The hosts for which `OWN_KEY` was logged. */
 const reportedHosts = new Set<string>();
@@ -42,7 +45,7 @@ export interface FetchOptions extends RetryOptions {
 export interface IdempotentInit extends RequestInit {
   /** The key of the operation. Pass one that you have stored, if the operation must survive this process. */
   key?: string | undefined;
-  /** Within an execution: the name that the key is derived from. Default: method and URL, without the query. */
+  /** Within an execution: the name that the key is derived from. Default: method and URL, without the query, which only one call may have. */
   step?: string | undefined;
 }
 
@@ -108,24 +111,47 @@ export function createFetch(options: FetchOptions = {}): IdempotentFetch {
     }
   };
 
+  /** Without a key, the request gets that of an equal one which had no final answer, or else a new one. */
+  const sendWithKey = async (call: Call, request: Request, needsKey: boolean, form: FormData | undefined) => {
+    const { init, signal } = call;
+    const { headers, body } = init;
+    const send = () => sendWithRetries(call);
+    const own = headers.get(KEY_HEADER);
+    if (own === null && !needsKey) return send();
+    if (own !== null) unanswered.forget(own);
+    const [method, url] = [request.method, new URL(request.url)];
+    const sent = own === null && call.isRepeatable && { method, url, headers, body: form ?? (body as Sent["body"]) };
+    const taken = sent ? await unanswered.takeKey(sent) : undefined;
+    const key = own ?? taken?.key ?? newKey();
+    headers.set(KEY_HEADER, key);
+    const watched = sent ? () => unanswered.watch(taken ?? { key }, sent, signal, send) : send;
+    return signal ? withKeyOnAbort(signal, key, watched) : watched();
+  };
+
   return async (input, { key, step, ...given } = {}) => {
     const request = new Request(input, given);
     const [url, method, headers] = [new URL(request.url), request.method.toUpperCase(), new Headers(request.headers)];
+    const [scope, target] = [currentScope(), `${method} ${url.origin}${url.pathname}`];
+    const signal = given.signal ?? (typeof input === "object" && "signal" in input ? input.signal : undefined);
     const wantsKey = key !== undefined || step !== undefined || methods.includes(method);
     if (key === undefined) checkOwnKey(headers, url.host);
-    const naming = wantsKey && { key, step, target: `${method} ${url.origin}${url.pathname}` };
-    const isKeyRandom = addHeaders(headers, naming, currentScope());
-    const body = await repeatableBody(request, given.body);
-    const isRepeatable = body !== undefined && (headers.has(KEY_HEADER) || IDEMPOTENT_METHODS.includes(method));
-    const signal = given.signal ?? (typeof input === "object" && "signal" in input ? input.signal : undefined);
-    const init = { ...given, headers, body: body === undefined ? request.body : body };
-    const send = () => sendWithRetries({ input, init, signal, host: url.host, isRepeatable });
-    const sentKey = headers.get(KEY_HEADER);
-    if (sentKey === null) return send();
-    if (!isKeyRandom) unanswered.forget(sentKey);
-    const call =
-      isKeyRandom && body !== undefined ? () => unanswered.watch({ method, url, key: sentKey, body }, send) : send;
-    return signal ? withKeyOnAbort(signal, sentKey, call) : call();
+    const hasDefaultName = wantsKey && key === undefined && step === undefined && !headers.has(KEY_HEADER);
+    addHeaders(headers, wantsKey && { key, step, target }, scope);
+    const endCall = scope && hasDefaultName ? beginCall(scope, target, signal) : undefined;
+    let response: Response | undefined;
+    try {
+      const body = await repeatableBody(request, given.body);
+      const isRepeatable =
+        body !== undefined && (wantsKey || headers.has(KEY_HEADER) || IDEMPOTENT_METHODS.includes(method));
+      const init = { ...given, headers, body: body === undefined ? request.body : body };
+      const form = given.body instanceof FormData ? given.body : undefined;
+      response = await sendWithKey({ input, init, signal, host: url.host, isRepeatable }, request, wantsKey, form);
+      if (scope?.execution && response.status >= 400)
+        scope.execution.receivedStatuses = new Set(scope.execution.receivedStatuses).add(response.status);
+      return response;
+    } finally {
+      endCall?.(response);
+    }
   };
 }
 
@@ -154,8 +180,25 @@ function checkOwnKey(headers: Headers, host: string): void {
   execution.log(OWN_KEY, { host });
 }
 
-/** Adds what the caller has not set itself. Returns whether the request has got a random key. */
-function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | undefined): boolean {
+/**
+ * Throws if a call with this default name is in flight or has succeeded: two equal gift cards would be one. A call that
+ * is repeated after a failure keeps its key. Returns the function that records the end of the call.
+ */
+function beginCall(scope: Scope, name: string, signal: AbortSignal | undefined): (response?: Response) => void {
+  scope.calls ??= new Map();
+  const [calls, call] = [scope.calls, { signal }];
+  const earlier = calls.get(name);
+  if (earlier && !earlier.signal?.aborted) throw new Error(`this is a second call of ${name}, ${SECOND_CALL}`);
+  calls.set(name, call);
+  return (response) => {
+    const hasSucceeded = response && (response.status < 300 || [301, 302, 303].includes(response.status));
+    if (hasSucceeded) calls.set(name, { signal: undefined });
+    else if (calls.get(name) === call) calls.delete(name);
+  };
+}
+
+/** Adds what the caller has not set itself, but for a random key. */
+function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | undefined): void {
   const { execution, stepKey } = scope ?? {};
   const added: Record<string, string> = { ...execution?.trace };
   if (execution) added["holdfast-fencing-token"] = `${execution.fencing}`;
@@ -168,10 +211,7 @@ function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | und
     const own = naming.step === undefined ? stepKey : undefined;
     added[KEY_HEADER] = quoteKey(own ?? childKey(parent, naming.step ?? naming.target));
   }
-  const isKeyRandom = naming !== false && parent === undefined && !headers.has(KEY_HEADER);
-  if (isKeyRandom) added[KEY_HEADER] = newKey();
   for (const [name, value] of Object.entries(added)) if (!headers.has(name)) headers.set(name, value);
-  return isKeyRandom;
 }
 
 /** The body in a form that gives the same bytes in every send, such as a form with one boundary. A stream has none. */

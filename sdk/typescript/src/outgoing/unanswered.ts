@@ -1,79 +1,121 @@
-// Notices a retry loop above the `fetch` wrapper. Each try of such a loop gets a new random key, and so is executed.
-// The earlier key is never reused, because two equal orders look the same, and have to stay two.
+// Keeps the keys of calls that got no final answer, for a retry loop above the `fetch` wrapper. Each try of such a loop
+// would get a new random key, and be executed. Equal orders look the same, so only one request takes each key.
 
-import { guardedLog } from "../log.js";
-import { hex } from "../platform/bytes.js";
-import { sha256 } from "../platform/sha256.js";
-import { isStored } from "./advice.js";
+import { credentialsOf } from "../http/caller.js";
+import { hex, utf8 } from "../platform/bytes.js";
+import { createSha256, type Hash, sha256 } from "../platform/sha256.js";
+import { isFinal } from "./advice.js";
 
 const MAX_REMEMBERED = 256;
-/** Of a longer body only this part and the size are compared, so that a large file is not read into memory. */
-const MAX_COMPARED_BYTES = 1024 * 1024;
-const RETRIED_WITH_NEW_KEY =
-  "a request that had no final answer is sent again with a new key, so it may be executed twice: if a retry loop " +
-  "calls this fetch, make the key above the loop with newKey(), and send it as Idempotency-Key in every try. " +
-  "See docs/guides/outgoing.md";
+/** No retry loop waits that long, and the next equal request of a schedule has to be executed. */
+const MAX_AGE_MS = 600_000;
+/** A large file is read in parts of this size. */
+const SLICE_BYTES = 1024 * 1024;
 
-/** A request whose body is in memory. */
-interface Sent {
+/** A random key. `until` is set once a call with it has ended without a final answer. */
+interface RandomKey {
+  key: string;
+  until?: number;
+}
+
+/** A request whose body can be read again. A form is compared by its fields, because each send has a new boundary. */
+export interface Sent {
   method: string;
   url: URL;
-  key: string;
-  body: string | Blob | null;
+  headers: Headers;
+  body: string | Blob | FormData | null;
+}
+
+interface Remembered {
+  head: string;
+  body: Promise<string | undefined>;
+  until: number;
 }
 
 /** The requests of one wrapper that got a random key and no final answer. */
 export class UnansweredRequests {
-  /** By the digest of the key, the oldest first. */
-  readonly #digests = new Map<string, { target: string; body: Promise<string | undefined> }>();
-  #hasWarned = false;
+  /** By their keys, the oldest first. */
+  readonly #requests = new Map<string, Remembered>();
 
-  /** Makes a call that has got a random key. */
-  async watch(sent: Sent, call: () => Promise<Response>): Promise<Response> {
-    if (this.#digests.size > 0) await this.#check(sent);
-    let response: Response | undefined;
+  /** Returns the key of an equal request, and forgets it. */
+  async takeKey(sent: Sent): Promise<RandomKey | undefined> {
+    for (const [key, { until }] of this.#requests) if (Date.now() > until) this.#requests.delete(key);
+    if (this.#requests.size === 0) return undefined;
+    const head = headDigest(sent);
+    const candidates = [...this.#requests].filter(([, earlier]) => earlier.head === head);
+    const body = candidates.length > 0 ? await bodyDigest(sent) : undefined;
+    if (body === undefined) return undefined;
+    for (const [key, earlier] of candidates) {
+      // Another request may have taken the key meanwhile.
+      if ((await earlier.body) === body && this.#requests.delete(key)) return { key, until: earlier.until };
+    }
+    return undefined;
+  }
+
+  /** Makes a call with a key that its caller does not know. */
+  async watch(
+    random: RandomKey,
+    sent: Sent,
+    signal: AbortSignal | undefined,
+    call: () => Promise<Response>,
+  ): Promise<Response> {
+    let isOpen = true;
+    const remember = () => {
+      if (isOpen) this.#add(random, sent);
+      isOpen = false;
+    };
+    // A loop that aborts a try may begin the next one before this call has noticed.
+    signal?.addEventListener("abort", remember);
     try {
-      response = await call();
+      const response = await call();
+      isOpen &&= await leavesOpen(response, random.until !== undefined);
       return response;
     } finally {
-      if (!response || (response.status >= 500 && !isStored(response))) this.#add(sent);
+      signal?.removeEventListener("abort", remember);
+      remember();
     }
   }
 
   /** Its caller has retried with the key, so an equal request after that is a new operation. */
   forget(key: string): void {
-    if (this.#digests.size > 0) this.#digests.delete(hex(sha256(key)));
+    this.#requests.delete(key);
   }
 
-  #add(sent: Sent): void {
-    if (this.#hasWarned) return;
-    this.#digests.set(hex(sha256(sent.key)), { target: targetDigest(sent), body: bodyDigest(sent) });
-    if (this.#digests.size > MAX_REMEMBERED) this.#digests.delete(this.#digests.keys().next().value as string);
-  }
-
-  /** Logs the warning if this request repeats one of them. */
-  async #check(sent: Sent): Promise<void> {
-    const target = targetDigest(sent);
-    const earlier = [...this.#digests.values()].filter((digests) => digests.target === target);
-    if (earlier.length === 0) return;
-    const [body, ...bodies] = await Promise.all([bodyDigest(sent), ...earlier.map(({ body }) => body)]);
-    if (this.#hasWarned || body === undefined || !bodies.includes(body)) return;
-    this.#hasWarned = true;
-    this.#digests.clear();
-    guardedLog(undefined)(RETRIED_WITH_NEW_KEY, { method: sent.method, host: sent.url.host });
+  #add({ key, until = Date.now() + MAX_AGE_MS }: RandomKey, sent: Sent): void {
+    this.#requests.set(key, { head: headDigest(sent), body: bodyDigest(sent), until });
+    if (this.#requests.size > MAX_REMEMBERED) this.#requests.delete(this.#requests.keys().next().value as string);
   }
 }
 
-function targetDigest({ method, url }: Sent): string {
-  return hex(sha256(`${method} ${url.href}`));
+/** A retry library also repeats a stored failure and a refusal of the key, which under a new key would run again. */
+async function leavesOpen(response: Response, wasOpen: boolean): Promise<boolean> {
+  const { status, headers } = response;
+  if (headers.get("idempotency-outcome") === "unknown") return true;
+  if (status === 409 && headers.get("stripe-should-retry") === "false") return true;
+  // With its key, the request would get this refusal again after the caller was given the permission.
+  if (status === 401 || status === 403 || status === 407) return wasOpen;
+  return !(await isFinal(response));
 }
 
-/** `undefined` if it cannot be read, like a `Blob` of React Native. A warning must not fail a call. */
+function headDigest({ method, url, headers }: Sent): string {
+  return hex(sha256(`${method} ${url.href}${credentialsOf([...headers])}`));
+}
+
+/** `undefined` if it cannot be read, like a `Blob` of React Native. That must not fail a call. */
 async function bodyDigest({ body }: Sent): Promise<string | undefined> {
   try {
-    const whole = body instanceof Blob ? body : new Blob([body ?? ""]);
-    return hex(sha256(`${whole.size} `, new Uint8Array(await whole.slice(0, MAX_COMPARED_BYTES).arrayBuffer())));
+    const hash = createSha256();
+    const parts = body === null || typeof body === "string" || body instanceof Blob ? [body ?? ""] : [...body].flat();
+    for (const part of parts) await addPart(hash, part);
+    return hex(hash.digest());
   } catch {
     return undefined;
   }
+}
+
+async function addPart(hash: Hash, part: string | Blob): Promise<void> {
+  if (typeof part === "string") return void hash.update(utf8(`${part.length} ${part}`));
+  hash.update(utf8(`${part.size} ${JSON.stringify((part as Partial<File>).name)} `));
+  for (let at = 0; at < part.size; at += SLICE_BYTES)
+    hash.update(new Uint8Array(await part.slice(at, at + SLICE_BYTES).arrayBuffer()));
 }

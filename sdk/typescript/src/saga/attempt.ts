@@ -1,6 +1,7 @@
 // One attempt of a saga: runs its function against the journal, then undoes what has to be undone. Nothing runs before
 // the checkpoint that announces it is written.
 
+import { checkFinished } from "../client/results.js";
 import type { Envelope, EnvelopeInit, FencingToken } from "../client/types.js";
 import { type Execution, runInScope } from "../execution.js";
 import { toEnvelope } from "../http/stored-response.js";
@@ -188,7 +189,7 @@ export class Attempt {
     // A process that was paused after its checkpoint starts nothing.
     if (execution.remainingMs === 0) throw new Error("the lease has expired");
     const step = { key: execution.child(name), fencing: execution.fencing, headers: execution.headersFor(name) };
-    return runInScope({ execution, stepKey: step.key }, () => act(step));
+    return checkFinished(await runInScope({ execution, stepKey: step.key }, () => act(step)));
   }
 
   /** Writing also proves that the grant is still the current one. */
