@@ -17,6 +17,8 @@ type foundKey struct {
 	key     string
 	line    string // What responses echo.
 	refusal *Refusal
+	// The id of a webhook would be in a list that is empty, as when a sender tests the address.
+	hasNoEvent bool
 }
 
 func (r rules) findKey(header http.Header, body []byte) foundKey {
@@ -29,17 +31,15 @@ func (r rules) findKey(header http.Header, body []byte) foundKey {
 	if r.Key.needsBody && len(body) > r.MaxRequestBytes {
 		return foundKey{refusal: keyInvalid(readFrom+" the body: send at most %d bytes", r.MaxRequestBytes)}
 	}
-	return r.Key.read(header, body)
+	found := r.Key.read(header, body)
+	found.hasNoEvent = found.hasNoEvent && r.Key.isWebhook()
+	return found
 }
 
 // admit applies stage and profile to what was found. The zero value lets the request pass.
 func (r rules) admit(method string, header http.Header, found foundKey, now time.Time) foundKey {
 	isOASIS := r.Profile == ProfileOASIS && r.Key.read == nil
-	if !r.protects(method) {
-		// Other profiles ignore a key on such a request.
-		if isOASIS && r.stage() != StageOff && found != (foundKey{}) && !isSafe(method) {
-			return foundKey{refusal: unsupported}
-		}
+	if !r.protects(method, header) || found.hasNoEvent {
 		return foundKey{}
 	}
 	if isOASIS && found.refusal == nil {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"net/http"
 	"slices"
 	"time"
 
@@ -27,7 +26,7 @@ type Verdict string
 const (
 	Executed    Verdict = "executed"    // Executed now, and the outcome is stored.
 	Replayed    Verdict = "replayed"    // The response is that of another attempt.
-	Released    Verdict = "released"    // The response is not stored, and a retry is executed.
+	Released    Verdict = "released"    // A retry is executed; after a 401, 402 or 403, only with other credentials.
 	Unknown     Verdict = "unknown"     // The response is not stored. The lease expires, and the policy decides.
 	Unrecorded  Verdict = "unrecorded"  // Executed now, but the store has not confirmed this outcome.
 	Unprotected Verdict = "unprotected" // Executed without the store, because the endpoint fails open.
@@ -44,7 +43,13 @@ type completion struct {
 	err         error
 	expires     time.Time
 	unavailable string     // Why retries do not get the body, if they do not.
+	isFailure   bool       // The work may have happened.
+	ofRefusal   Verdict    // Set if the response is kept for one caller only.
 	first       *pb.Replay // The response of another attempt, if that was recorded first.
+}
+
+func completionOf(envelope *pb.Envelope, err error) completion {
+	return completion{err: err, unavailable: valueOf(envelope, unavailableHeader), isFailure: isFailure(envelope)}
 }
 
 func (c completion) result(own Response) Result {
@@ -67,16 +72,11 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 		request.RetentionMs = new(uint64(g.retention.Milliseconds()))
 	}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Complete{Complete: request}})
-	done := completion{err: err, unavailable: valueOf(envelope, unavailableHeader)}
-	if done.unavailable == "" && hasCode(err, "envelope-too-large", "envelope-invalid", "body-too-large", "input-invalid") {
-		// The limits of a node may be lower than those of the policy. The outcome alone always fits.
+	done := completionOf(envelope, err)
+	if isRefused(envelope, err) {
 		g.client.log.Warn("the store refuses a response, so retries learn only that it was executed: "+
 			"if it is too large, raise max_envelope_body_bytes on every node", "error", err)
-		status := int(envelope.Status)
-		if status < 100 || status > 599 {
-			status = http.StatusOK
-		}
-		return g.complete(ctx, encodeOutcome(status, sizeExceeded, ""))
+		return g.complete(ctx, withoutResponse(envelope))
 	}
 	if err != nil {
 		return done
@@ -98,6 +98,13 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 	return done
 }
 
+// isRefused reports whether the store may accept the outcome of an envelope in its place. The limits of a node may be
+// lower than those of the policy.
+func isRefused(envelope *pb.Envelope, err error) bool {
+	return hasCode(err, "envelope-too-large", "envelope-invalid", "body-too-large", "input-invalid") &&
+		valueOf(envelope, unavailableHeader) == ""
+}
+
 // record reports the outcome, and waits at most timeout. Its retries go on after that, and keep the lease alive, so that
 // other attempts wait.
 func (e *Execution) record(envelope *pb.Envelope, timeout time.Duration) completion {
@@ -117,7 +124,7 @@ func (e *Execution) record(envelope *pb.Envelope, timeout time.Duration) complet
 		return done
 	case <-time.After(timeout):
 		err := &Error{Code: "deadline-passed", Message: "the outcome is not confirmed yet, and is sent again", Retryable: true}
-		return completion{err: err, unavailable: valueOf(envelope, unavailableHeader)}
+		return completionOf(envelope, err)
 	}
 }
 
@@ -154,16 +161,31 @@ func (e *Execution) leave(d Disposition, timeout time.Duration) (Verdict, error)
 	defer cancel()
 	var err error
 	switch {
+	// The contract may be outdated or unknown, and the grant says what the store does.
+	case d == holdNow, d == lapseNow && e.Holds:
+		return Unknown, e.renewal.endWith(ctx, minLease)
 	case d == Release, d == lapseNow && e.PossibleDuplicate && e.Number > maxLapsedFailures:
 		err = e.grant.Release(ctx)
-	case d == holdNow:
-		return Unknown, e.renewal.endWith(ctx, minLease)
 	case d == lapseNow:
 		err = e.renewal.endWith(ctx, minLease)
 	default:
 		return Unknown, nil
 	}
 	if err != nil {
+		return Unknown, err
+	}
+	return Released, nil
+}
+
+// refuse ends the execution with a response that is final only for one caller.
+func (e *Execution) refuse(refusal *pb.Envelope, caller []byte, timeout time.Duration) (Verdict, error) {
+	close(e.ended)
+	defer e.settled()
+	e.renewal.stop()
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	refusal.Body = bytes.Clone(refusal.Body)
+	if err := e.grant.release(ctx, refusal, caller); err != nil {
 		return Unknown, err
 	}
 	return Released, nil
@@ -177,6 +199,9 @@ func (e *Execution) run(ctx context.Context, work func(context.Context), died fu
 			died()
 		}
 	}()
-	running.Run(ctx, &e.grant.client.advice, work)
+	running.Run(ctx, &e.grant.client.advice, func(ctx context.Context) {
+		e.work.Store(running.Of(ctx))
+		work(ctx)
+	})
 	returned = true
 }

@@ -42,13 +42,13 @@ func (c *contracts) ofName(tenant, name string, own Stage) *pb.Contract {
 	return c.get(&c.entries, tenant, name, own)
 }
 
-// holdingPolicy returns the policy of a request's path if it holds keys that named would grant again, or else "".
+// holdingPolicy returns the policy of a request's path if it holds keys that named would store or grant again, or else "".
 func (c *contracts) holdingPolicy(tenant, pathName string, named *pb.Contract, own Stage) string {
 	if !slices.ContainsFunc(named.PathPrefixes, func(prefix string) bool { return strings.HasPrefix(pathName, prefix) }) {
 		return ""
 	}
 	found := c.get(&c.paths, tenant, pathName, own)
-	if found.OnLapse != "hold" || found.Stage == "off" || found.Stage == "observe" {
+	if found.OnLapse != "hold" || found.HoldByDefault || found.Stage == "off" || found.Stage == "observe" {
 		return ""
 	}
 	return found.Policy

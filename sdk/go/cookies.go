@@ -16,6 +16,9 @@ import (
 // store hides from operators.
 const cookieHeader, cookieOwnerHeader = "holdfast-cookie", "holdfast-cookie-owner"
 
+// Without a scope, stored cookies are replayed only to a request that has these headers of the first one.
+var cookieOwnerHeaders = []string{"authorization", "cookie", "x-api-key", "api-key"}
+
 // storedCookies returns the lines of an envelope for the cookies that outer middleware has not set.
 func (x *exchange) storedCookies(header, outer http.Header) []*pb.Header {
 	var kept []*pb.Header
@@ -67,7 +70,7 @@ func (x *exchange) revealCookies(ctx context.Context, done completion) completio
 func (x *exchange) cookieOwner() string {
 	parts := []string{x.call.key}
 	if x.scope == "" {
-		for _, name := range credentialHeaders {
+		for _, name := range cookieOwnerHeaders {
 			parts = append(parts, strings.Join(x.header.Values(name), "; "))
 		}
 	}

@@ -11,14 +11,14 @@ import (
 	pb "holdfast.invalid/holdfast/holdfastv1"
 )
 
-// describedHeaders returns the headers for the store's fingerprint, and whether a node accepts so many. Credentials are
+// describedHeaders returns the headers for the store's fingerprint, and whether a node accepts so many. Secrets are
 // among them only if the policy compares them, or is unknown.
 func (r rules) describedHeaders(header http.Header) ([]*pb.Header, bool) {
 	selected := func(name string) bool {
 		return r.contract == unknownContract || describesBody(name) || slices.Contains(r.contract.FingerprintHeaders, name)
 	}
 	// A key keeps the policy that it was granted under, which may compare other headers than today's.
-	all := lines(header, func(name string) bool { return name != "authorization" && name != "cookie" || selected(name) })
+	all := lines(header, func(name string) bool { return kindOf(name) != secretHeader || selected(name) })
 	if fitsNode(all) {
 		return all, true
 	}

@@ -11,8 +11,9 @@ import (
 // Do calls effect once for the key of an operation, or returns the stored response. It extends the lease meanwhile.
 //
 // If effect is not called, the error is that of [Client.Reserve] or [Grant.Start]. An error of effect is returned with a
-// verdict: with [ErrNotNow] the key is released, after any other error or a panic it lapses. The ErrNotNow of a Do
-// within effect, on its goroutine or with its context, releases only the inner key.
+// verdict: with [ErrNotNow] the key is released, after any other error or a panic it lapses, and is then held
+// unless the operation is Repeatable. The ErrNotNow of a Do within effect, on its goroutine or with its context, releases
+// only the inner key.
 //
 // Once effect has succeeded Do returns no error, even if ctx has ended. If the store does not confirm the response
 // within 5 s, the verdict is [Unrecorded], and the client retries for five minutes.
@@ -30,6 +31,7 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	if err != nil {
 		return Result{}, err
 	}
+	e.outer = FromContext(ctx)
 	var response Response
 	e.run(e.attach(ctx), func(ctx context.Context) { response, err = effect(ctx, e) }, func() { e.leave(Lapse, 0) })
 	disposition := cmp.Or(e.Disposition(), Store)

@@ -33,9 +33,9 @@ type exchange struct {
 	keyless   bool // The request names no key, valid or not.
 	observed  bool
 	key, line string // The key in the store, empty if the request passes, and the key as it was sent.
-	sent      string // The key without its scope.
 	scope     string // Empty if the key has none.
 
+	execution *Execution // Nil unless the request is executed under a grant.
 	call      reserveCall
 	epoch     string
 	completed time.Time // Of a replayed response.
@@ -54,7 +54,7 @@ func (m *Middleware) arrive(r *http.Request) *exchange {
 		x.source.Endpoint = x.Endpoint(r)
 	}
 	x.source.Endpoint = endpointName(cmp.Or(x.source.Endpoint, x.method+" "+x.path()))
-	if x.source.Tenant != "" && x.Stage != StageOff && (x.protects(x.method) || x.Profile == ProfileOASIS) {
+	if x.source.Tenant != "" && x.protects(x.method, x.header) {
 		x.contract = x.findContract(&m.client.contracts)
 	}
 	// All browsers have one product in User-Agent, so their users would share one limit and one series of metrics.
@@ -62,7 +62,7 @@ func (m *Middleware) arrive(r *http.Request) *exchange {
 		x.source.Client = cmp.Or(productOf(x.header.Get(name)), x.source.Client)
 	}
 	reporter := m.client.reporter
-	if reporter != nil && (slices.Contains(x.Methods, x.method) || slices.Contains(changingMethods, x.method)) {
+	if reporter != nil && (slices.Contains(x.Methods, x.method) || slices.Contains(changingMethods, x.method) || x.protects(x.method, x.header)) {
 		reporter.Start()
 		x.counts = &reporter.Counts
 	}
@@ -84,7 +84,7 @@ func (x *exchange) findContract(known *contracts) *pb.Contract {
 		return named
 	}
 	held := proto.CloneOf(named)
-	held.OnLapse = "hold"
+	held.OnLapse, held.HoldByDefault = "hold", false
 	return held
 }
 
@@ -95,7 +95,7 @@ func (x *exchange) path() string {
 
 // needsBody reports whether classify does. The application relies on a signature, so no policy switches its check off.
 func (x *exchange) needsBody() bool {
-	return x.Key.isSigned() || x.Key.needsBody && x.protects(x.method)
+	return x.Key.isSigned() || x.Key.needsBody && x.protects(x.method, x.header)
 }
 
 // classify sets the key of a request that is protected or observed, and reports the verdict of any other, unless an outer
@@ -118,7 +118,6 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 	}
 	if found.key != "" {
 		x.line = found.line
-		x.sent = found.key
 		x.key, found.refusal = x.scoped(r, found.key)
 	}
 	if outer := x.holder(r.Context()); outer != nil {
@@ -136,15 +135,10 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 		return x.refuse(found.refusal)
 	case found.refusal != nil:
 		x.refuse(found.refusal)
-	case x.key == "" && x.protects(x.method):
+	case x.key == "" && x.protects(x.method, x.header):
 		x.report("no-key", nil)
 	case x.key == "":
 		x.count("passed")
-		// A caller that sends a key believes that it may retry.
-		if !x.keyless && x.stage() != StageOff {
-			x.warn("a request has a key, but its method is not protected, so a retry runs again, without a flag: "+
-				"add the method to Methods", "method", x.method)
-		}
 	case !x.observed:
 		x.checkMounting(r)
 	}
@@ -188,8 +182,9 @@ func (x *exchange) scoped(r *http.Request, key string) (string, *Refusal) {
 func (x *exchange) describe(body []byte) *Refusal {
 	x.call = reserveCall{
 		tenant: x.source.Tenant, key: x.key, endpoint: x.source.Endpoint, client: x.source.Client,
-		lease: x.Lease, retention: x.Retention, wait: x.Wait, failsClosed: !x.failsOpen(),
+		lease: x.Lease, retention: x.Retention, wait: x.Wait, failsClosed: !x.failsOpen(), repeatable: x.Repeatable,
 	}
+	x.identifyCaller()
 	if trace := x.header.Get("Traceparent"); len(trace) <= maxNameBytes && !strings.ContainsFunc(trace, isUnprintable) {
 		x.call.traceparent = trace
 	}
@@ -207,6 +202,18 @@ func (x *exchange) describe(body []byte) *Refusal {
 		Body: body[:min(len(body), x.MaxRequestBytes)], Partial: len(body) > x.MaxRequestBytes,
 	}}}
 	return nil
+}
+
+func (x *exchange) identifyCaller() {
+	switch {
+	case x.Key.unverified:
+	// The headers of a delivery differ between its tries. The host name tells receivers with one endpoint name apart.
+	case x.Key.isSigned():
+		x.call.caller, x.call.shared = callerDigest(x.key, hostNameOf(x.header), ""), x.SharedKeys
+	default:
+		x.call.caller = callerDigest(x.key, hostNameOf(x.header), credentialsOf(x.header))
+		x.call.shared = x.SharedKeys || x.scope != ""
+	}
 }
 
 // isPartial reports whether only a part of the request was compared. Its response must not be replayed then.

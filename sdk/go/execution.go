@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"net/http"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -27,7 +28,16 @@ const (
 	lapseNow
 	// holdNow is lapseNow under a policy that holds lapsed keys, where a release never stands in for it.
 	holdNow
+	// storeFailure is Store, with a mark that tells every retry that the work may have happened.
+	storeFailure
+	// storeForCaller stores the response for the credentials that got it, and lets any others run.
+	storeForCaller
 )
+
+// keepsResponse reports whether the store gets the response.
+func (d Disposition) keepsResponse() bool {
+	return d == Store || d == storeFailure || d == storeForCaller
+}
 
 // Execution is a started attempt whose lease is extended, and whose outcome is recorded, for the application. It is safe
 // for concurrent use.
@@ -35,12 +45,15 @@ type Execution struct {
 	Attempt
 	grant       *Grant
 	request     *exchange  // Nil for a job.
-	outer       *Execution // That of outer middleware, or nil.
+	outer       *Execution // That of outer middleware or an outer job, or nil.
 	tracing     http.Header
 	disposition atomic.Int32
 	renewal     *renewal
+	work        atomic.Pointer[running.Work]
 	ended       chan struct{} // Closed when the outcome is known.
 	settled     func()        // Lets a shutdown go on.
+	// Of a [Transport]: the statuses that it has received, and the keys of its unnamed calls that run or have succeeded.
+	received, calls sync.Map
 }
 
 // step is the place of a context within an execution.
@@ -109,6 +122,27 @@ func (e *Execution) hasEnded() bool {
 	default:
 		return false
 	}
+}
+
+func (e *Execution) noteReceived(status int) {
+	for ; e != nil; e = e.outer {
+		e.received.Store(status, true)
+	}
+}
+
+// hasReceived is false for a nil execution.
+func (e *Execution) hasReceived(status int) bool {
+	if e == nil || status < http.StatusBadRequest {
+		return false
+	}
+	_, found := e.received.Load(status)
+	return found
+}
+
+// hasReceipt is false for a nil execution. A stored failure would displace the receipt, with which a worker completes
+// the key.
+func (e *Execution) hasReceipt() bool {
+	return e != nil && e.work.Load() != nil && e.work.Load().HasReceipt.Load()
 }
 
 func (e *Execution) attach(ctx context.Context) context.Context {

@@ -22,6 +22,7 @@ func FormKey(field string) KeySource {
 	}
 	return KeySource{
 		place:     "the field " + field + " of the form",
+		header:    keyHeader,
 		needsBody: true,
 		read:      func(header http.Header, body []byte) foundKey { return readFormKey(field, header, body, true) },
 		readStart: func(header http.Header, start []byte) foundKey { return readFormKey(field, header, start, false) },

@@ -173,20 +173,6 @@ func TestARequestDoesNotWaitForANodeWhoseProcessIsDead(t *testing.T) {
 	check.Equal(t, time.Since(began) < limit, true)
 }
 
-func TestAnEventDoesNotRunUnprotectedIfASecondReceiverHasARecord(t *testing.T) {
-	for hasRecord, want := range map[bool]string{true: "503", false: "200 unprotected"} {
-		var first atomic.Value
-		node := scriptedNode{topology: topologyOf(true), answer: func(_ int32, call *pb.SessionCall) (*pb.SessionAnswer, error) {
-			if peek := call.GetPeek(); peek != nil {
-				return peekedUnused(&pb.Unused{Confirmed: true, Released: peek.Key == first.Load() || hasRecord}), nil
-			}
-			first.Store(call.GetReserve().GetKey())
-			return failedAnswer("store-unavailable"), nil
-		}}
-		check.Equal(t, verdictOf(node.client(t, Config{Attempts: 1}), Options{Key: GitHubWebhook("s")}), want)
-	}
-}
-
 func TestMoreCallsThanTheBudgetHoldsAreResentWhenTheirConnectionEnds(t *testing.T) {
 	const calls = 300
 	for name, each := range map[string]struct {

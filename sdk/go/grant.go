@@ -47,7 +47,9 @@ type Attempt struct {
 	Number      int // From 1.
 	// PossibleDuplicate means that an earlier attempt may have been executed: look for its effect first.
 	PossibleDuplicate bool
-	Fencing           FencingToken
+	// Holds means that no retry runs if this attempt ends without an outcome, until the key is resolved.
+	Holds   bool
+	Fencing FencingToken
 	// LastCheckpoint is that of earlier attempts, or nil. After an erasure it has its name and no data.
 	LastCheckpoint *Checkpoint
 	// Token names the grant in calls of the store.
@@ -74,7 +76,7 @@ type Grant struct {
 func (c *Client) newGrant(tenant, key string, granted *pb.Granted, sent time.Time) *Grant {
 	g := &Grant{
 		Attempt: Attempt{
-			Tenant: tenant, Key: key, Number: int(granted.Attempt), PossibleDuplicate: granted.PossibleDuplicate,
+			Tenant: tenant, Key: key, Number: int(granted.Attempt), PossibleDuplicate: granted.PossibleDuplicate, Holds: granted.Holds,
 			Fencing: FencingToken{granted.Fencing.GetEpoch(), granted.Fencing.GetSequence()},
 			Token:   granted.Token, Lease: duration(granted.LeaseMs),
 		},
@@ -115,11 +117,17 @@ func (g *Grant) Complete(ctx context.Context, response Response) (Result, error)
 
 // Release states that nothing was executed, so that the next attempt may be. Like Extend and Checkpoint it returns
 // [ErrStale] if another attempt has taken over.
-func (g *Grant) Release(ctx context.Context) error {
+func (g *Grant) Release(ctx context.Context) error { return g.release(ctx, nil, nil) }
+
+// release lets the store keep refusal, unless that is nil, for the retries of one caller.
+func (g *Grant) release(ctx context.Context, refusal *pb.Envelope, caller []byte) error {
 	// Even a release that fails may have given the key to another attempt.
 	g.setFinishBy(time.Time{})
-	request := &pb.ReleaseRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token}
+	request := &pb.ReleaseRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, Refusal: refusal, Caller: caller}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Release{Release: request}})
+	if refusal != nil && isRefused(refusal, err) {
+		return g.release(ctx, withoutResponse(refusal), caller)
+	}
 	if g.lostReserve != nil && rpc.StartsWithdrawal(answer.GetRelease()) {
 		g.client.cluster.Withdraw(g.lostReserve)
 	}

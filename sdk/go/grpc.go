@@ -3,7 +3,9 @@ package holdfast
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"encoding/base64"
+	"fmt"
 	"net/http"
 	"net/url"
 	"slices"
@@ -18,6 +20,9 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 	"google.golang.org/protobuf/types/known/durationpb"
 )
+
+// pushbackHeader is the Retry-After of gRPC.
+const pushbackHeader = "grpc-retry-pushback-ms"
 
 // Unary is a [grpc.UnaryServerInterceptor]. The key is the metadata idempotency-key. The reply or the status is stored,
 // and the handler's metadata is not. Refusals are statuses with an ErrorInfo, whose reason is their code.
@@ -49,7 +54,7 @@ func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnarySer
 		s.receive(body, true)
 		s.run(func() Disposition {
 			reply, err = handler(ctx, request)
-			return x.dispositionOfCall(statusOf(err))
+			return x.judgeCall(endOfCall(ctx, statusOf(err)))
 		})
 		return reply, err
 	}
@@ -72,7 +77,7 @@ func (m *Middleware) Stream(server any, stream grpc.ServerStream, info *grpc.Str
 	r := requestOfCall(stream.Context(), info.FullMethod)
 	if (rules{Options: m.options}).findKey(r.Header, nil) != (foundKey{}) {
 		if stage := m.arrive(r).stage(); stage != StageOff && stage != StageObserve {
-			return unsupported.grpcError()
+			return status.Error(codes.Unimplemented, "streaming calls are not protected: send the call without the key, once")
 		}
 	}
 	return handler(server, stream)
@@ -90,8 +95,12 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	case refusal != nil:
 		return nil, refusal.grpcError()
 	case replay != nil:
+		if stored := valueOf(replay.Envelope, requestDigestHeader); stored != "" && x.isPartial() && stored != x.digestOfCall(body) {
+			return nil, x.refuse(messageReused()).grpcError()
+		}
 		reply, ended, refusal := decodeCall(x.target, replay.Envelope)
 		if refusal != nil {
+			markFailure(marks, isFailure(replay.Envelope))
 			return nil, x.refuse(refusal).grpcError()
 		}
 		x.replayed(marks, replay)
@@ -102,9 +111,14 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	}
 	ctx, cancel := execution.shield(ctx)
 	defer cancel()
-	execution.run(ctx, func(ctx context.Context) { reply, err = handler(ctx) }, func() { x.die(execution) })
+	execution.run(ctx, func(ctx context.Context) { reply, err = handler(ctx) }, func() { x.abortCall(body) })
 	ended := statusOf(err)
-	if disposition := cmp.Or(execution.Disposition(), x.dispositionOfCall(ended)); disposition != Store {
+	disposition := cmp.Or(execution.Disposition(), x.judgeCall(endOfCall(ctx, ended)))
+	// A handler whose context has ended has given up, like one that is cancelled.
+	if disposition == storeFailure && ctx.Err() != nil {
+		disposition = Lapse
+	}
+	if !disposition.keepsResponse() {
 		x.leave(marks, execution, disposition)
 		return reply, err
 	}
@@ -112,7 +126,7 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	if failure != nil || len(envelope.Body) > x.maxResponseBytes() || x.isPartial() {
 		envelope = encodeOutcome(http.StatusOK, sizeExceeded, "")
 	}
-	done := execution.record(envelope, x.RecordTimeout)
+	done := x.keep(disposition, envelope, x.digestOfCall(body))
 	if done.first != nil {
 		if first, ended, refusal := decodeCall(x.target, done.first.Envelope); refusal == nil {
 			x.replayed(marks, done.first)
@@ -128,35 +142,47 @@ func isRecorded(marks http.Header) bool {
 	return isStored(marks) || Verdict(marks.Get("Idempotency-Status")) == Unrecorded
 }
 
-func (r rules) dispositionOfCall(ended *status.Status) Disposition {
-	disposition := r.dispositionOfCode(ended.Code())
-	// The handler passes on the refusal of a service that it has called. That says nothing about its own effects.
-	if disposition == Release && slices.ContainsFunc(ended.Details(), isRefusalInfo) {
-		return r.dispositionOfFailure()
+// abortCall is called when the handler has panicked.
+func (x *exchange) abortCall(body []byte) {
+	envelope, err := encodeCall(nil, statusOf(handlerFailed(0).grpcError()))
+	if err != nil || !x.mayStorePanic(true) {
+		x.die(x.execution)
+		return
 	}
-	return disposition
+	x.recorded(http.Header{}, x.keep(storeFailure, envelope, x.digestOfCall(body)))
+}
+
+// digestOfCall returns "" if the store has compared the whole message.
+func (x *exchange) digestOfCall(body []byte) string {
+	if !x.isPartial() {
+		return ""
+	}
+	return fmt.Sprintf("%x", sha256.Sum256(body))
+}
+
+func endOfCall(ctx context.Context, ended *status.Status) callEnd {
+	end := callEnd{code: ended.Code()}
+	if end.code == codes.OK {
+		return end
+	}
+	// A wrapper of the stream would see the metadata too, but grpc.SetSendCompressor accepts none.
+	var pushback []string
+	stream := grpc.ServerTransportStreamFromContext(ctx)
+	if s, ok := stream.(interface{ Trailer() metadata.MD }); ok {
+		pushback = s.Trailer().Get(pushbackHeader)
+	}
+	if s, ok := stream.(interface{ Header() (metadata.MD, error) }); ok {
+		header, _ := s.Header()
+		pushback = append(pushback, header.Get(pushbackHeader)...)
+	}
+	end.fields = http.Header{http.CanonicalHeaderKey(pushbackHeader): pushback}
+	end.followsWork = slices.ContainsFunc(ended.Details(), isRefusalInfo)
+	return end
 }
 
 func isRefusalInfo(detail any) bool {
 	info, ok := detail.(*errdetails.ErrorInfo)
 	return ok && info.Domain == "holdfast"
-}
-
-func (r rules) dispositionOfCode(code codes.Code) Disposition {
-	switch code {
-	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.OutOfRange:
-		return Store
-	case codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted, codes.Aborted, codes.Unimplemented:
-		return Release
-	}
-	switch {
-	case r.Profile == ProfileStripe:
-		return Store
-	case code == codes.FailedPrecondition:
-		return Release
-	default:
-		return r.dispositionOfFailure()
-	}
 }
 
 func (r *Refusal) grpcError() error {

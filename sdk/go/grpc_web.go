@@ -21,23 +21,6 @@ const (
 // Without these, the replay of a call has no status, or a message that cannot be decoded.
 var webHeaders = []string{"grpc-encoding", "grpc-message", "grpc-status", "grpc-status-details-bin"}
 
-// dispositionOfWebCall never releases the key. Holdfast 0.7.0 stored every gRPC-Web response, whose HTTP status is
-// 200, so handlers may return any code after an effect.
-func (r rules) dispositionOfWebCall(code codes.Code) Disposition {
-	isStored := r.Profile == ProfileStripe
-	switch code {
-	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.FailedPrecondition, codes.OutOfRange:
-		isStored = true
-	case codes.Unauthenticated, codes.PermissionDenied, codes.Unimplemented:
-		// Under hold a failure needs a person, and any caller without credentials could cause one.
-		isStored = r.contract.OnLapse != "regrant"
-	}
-	if isStored {
-		return Store
-	}
-	return r.dispositionOfUnknownEffect()
-}
-
 // webTypeOf returns webType or webTextType for the response of a gRPC-Web call, and "" for any other.
 func webTypeOf(httpStatus int, header http.Header) string {
 	kind := header.Get("Content-Type")
@@ -62,29 +45,31 @@ func webCodeOfHeader(fields http.Header) (codes.Code, bool) {
 	return codes.Code(code), true
 }
 
-// webCodeOfBody reads a whole body. It reports false if that is not base64, or if its trailers are compressed.
-func webCodeOfBody(kind string, body []byte) (codes.Code, bool) {
+// webEndOfBody reads a whole body. It reports false if that is not base64, or if its trailers are compressed.
+func webEndOfBody(kind string, body []byte) (callEnd, bool) {
+	end := callEnd{code: codes.Unknown}
 	if kind == webTextType {
 		var err error
 		if body, err = decodeWebText(body); err != nil {
-			return codes.Unknown, false
+			return end, false
 		}
 	}
 	for len(body) >= framePrefixBytes {
 		flags, length, rest := body[0], binary.BigEndian.Uint32(body[1:]), body[framePrefixBytes:]
 		switch {
 		case uint64(length) > uint64(len(rest)):
-			return codes.Unknown, true
+			return end, true
 		case flags&trailersFlag == 0:
-			body = rest[length:]
+			body, end.followsWork = rest[length:], true
 		case flags&compressedFlag != 0:
-			return codes.Unknown, false
+			return end, false
 		default:
-			code, _ := webCodeOfHeader(parseWebTrailers(string(rest[:length])))
-			return code, true
+			end.fields = parseWebTrailers(string(rest[:length]))
+			end.code, _ = webCodeOfHeader(end.fields)
+			return end, true
 		}
 	}
-	return codes.Unknown, true
+	return end, true
 }
 
 // decodeWebText accepts padding within the text, because servers encode each write separately.

@@ -15,18 +15,18 @@ import (
 func TestGRPCWebVectors(t *testing.T) {
 	each(t, "grpc-web", "cases", func(t *testing.T, v vector) {
 		t.Log(v["name"])
-		r, header, body := v.rules(), v.header("headers"), as[[]byte](v["body_base64"])
+		r, header, body := &exchange{rules: v.rules()}, v.header("headers"), as[[]byte](v["body_base64"])
 		judged := r.judge(http.StatusOK, header, nil, nil)
-		code, isRead := codes.Unknown, false
+		end, isRead := callEnd{fields: header}, false
 		if judged.unreadWebType != "" {
-			code, isRead = webCodeOfBody(judged.unreadWebType, body)
+			end, isRead = webEndOfBody(judged.unreadWebType, body)
 		} else if webTypeOf(http.StatusOK, header) != "" {
-			code, isRead = webCodeOfHeader(header)
+			end.code, isRead = webCodeOfHeader(header)
 		}
 		want := Store
 		if check.Equal(t, isRead, v["code"] != nil); isRead {
-			check.Equal(t, uint64(code), v.number("code"))
-			want = r.dispositionOfWebCall(code)
+			check.Equal(t, uint64(end.code), v.number("code"))
+			want = r.judgeCall(end)
 		}
 		check.Equal(t, r.judgeBody(judged, body).disposition, want)
 	})
@@ -49,12 +49,12 @@ func TestTheStatusOfGRPCWebSurvivesAnyMessagesAndWrites(t *testing.T) {
 			text = base64.StdEncoding.AppendEncode(text, rest[:n])
 		}
 		for kind, encoded := range map[string][]byte{webType: body, webTextType: text} {
-			read, isRead := webCodeOfBody(kind, encoded)
-			check.Equal(t, []any{read, isRead}, []any{code, true})
-			damaged, _ := webCodeOfBody(kind, []byte(check.Damage(dice, string(encoded))))
-			check.Equal(t, damaged <= codes.Unauthenticated, true)
+			read, isRead := webEndOfBody(kind, encoded)
+			check.Equal(t, []any{read.code, read.followsWork, isRead}, []any{code, messages > 0, true})
+			damaged, _ := webEndOfBody(kind, []byte(check.Damage(dice, string(encoded))))
+			check.Equal(t, damaged.code <= codes.Unauthenticated, true)
 		}
-		cut, isRead := webCodeOfBody(webType, body[:dice.IntN(len(body))])
-		check.Equal(t, []any{cut, isRead}, []any{codes.Unknown, true})
+		cut, isRead := webEndOfBody(webType, body[:dice.IntN(len(body))])
+		check.Equal(t, []any{cut.code, isRead}, []any{codes.Unknown, true})
 	}
 }

@@ -29,12 +29,12 @@ var (
 // KeySource says where the key of a request is. [NewMiddleware] reports one that was made of invalid arguments.
 type KeySource struct {
 	place      string // For the message of key-missing.
+	header     string // Where the key is or may be. Empty if it is only in the body, or signed.
 	needsBody  bool
 	readStart  func(header http.Header, start []byte) foundKey // For a long body. Without it, that is refused.
 	read       func(header http.Header, body []byte) foundKey
 	verify     func(header http.Header, body []byte, now time.Time) *Refusal
-	secrets    func() []string // Those of verify. A slice would be printed with the options.
-	unverified bool            // A webhook whose signature the application checks.
+	unverified bool // A webhook whose signature the application checks.
 	err        error
 }
 
@@ -44,8 +44,9 @@ func HeaderKey(name string) KeySource {
 		return KeySource{err: fmt.Errorf("holdfast: %q is not a header name: write one such as X-Order-Id", name)}
 	}
 	return KeySource{
-		place: "the header " + strings.ToLower(name),
-		read:  func(header http.Header, _ []byte) foundKey { return readKeyHeader(header, name) },
+		place:  "the header " + strings.ToLower(name),
+		header: name,
+		read:   func(header http.Header, _ []byte) foundKey { return readKeyHeader(header, name) },
 	}
 }
 
@@ -84,7 +85,7 @@ func readBodyKey(name string, members []string, body []byte) foundKey {
 		case !exact:
 			return foundKey{refusal: keyInvalid("%s is part of the key: send its name in exactly this case", member)}
 		case text == "" || text == "null" || text == `""`:
-			return foundKey{}
+			return foundKey{hasNoEvent: slices.ContainsFunc(members, func(m string) bool { return entersEmptyArray(body, m) })}
 		case isInteger(text):
 			values[i] = text
 		case json.Unmarshal(raw, &values[i]) != nil || !pairedSurrogates.Match(raw):
@@ -117,6 +118,23 @@ func resolvePointer(value json.RawMessage, pointer string) (found json.RawMessag
 		value = array[index]
 	}
 	return value, true
+}
+
+func entersEmptyArray(body json.RawMessage, pointer string) bool {
+	for end := range len(pointer) {
+		if pointer[end] != '/' {
+			continue
+		}
+		value := body
+		if end > 0 {
+			value, _ = resolvePointer(body, pointer[:end])
+		}
+		var array []json.RawMessage
+		if json.Unmarshal(value, &array) == nil && array != nil && len(array) == 0 {
+			return true
+		}
+	}
+	return false
 }
 
 func isInteger(literal string) bool {

@@ -4,7 +4,10 @@ import (
 	"context"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
+
+	"google.golang.org/grpc/codes"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/advice"
@@ -89,7 +92,12 @@ func (x *exchange) observeHTTP(w http.ResponseWriter, r *http.Request, next http
 func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http.Handler, body *requestBody) *Refusal {
 	// The status of such a call is in its trailers, so a failure would be stored as a 200.
 	if kind := r.Header.Get("Content-Type"); strings.HasPrefix(kind, grpcType) && !strings.HasPrefix(kind, webType) {
-		return x.refuse(unsupported)
+		x.report(CodeNotComparable, nil)
+		Response{Header: http.Header{
+			"Content-Type": {grpcType}, "Grpc-Status": {strconv.Itoa(int(codes.Unimplemented))},
+			"Grpc-Message": {"the HTTP middleware does not protect gRPC calls: mount the interceptor"},
+		}}.ServeHTTP(w, r)
+		return nil
 	}
 	if !x.m.protected.take() {
 		return x.refuse(overloaded)
@@ -107,7 +115,7 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 	case refusal != nil:
 		return refusal
 	case replay != nil:
-		return x.replayHTTP(w, replay)
+		return x.replayHTTP(w, r, replay)
 	case execution == nil:
 		mark := func() { x.mark(w.Header(), Unprotected, completion{}) }
 		mark()
@@ -117,7 +125,7 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 		defer cancel()
 		var rest *upload
 		if len(body.bytes) > x.MaxRequestBytes {
-			rest = watchUpload(r)
+			rest = hashUpload(r)
 		}
 		recorder := newRecorder(x, execution, rest, wrapper{w, ctx})
 		execution.run(ctx, func(ctx context.Context) {
@@ -129,7 +137,12 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 	return nil
 }
 
-func (x *exchange) replayHTTP(w http.ResponseWriter, replay *pb.Replay) *Refusal {
+func (x *exchange) replayHTTP(w http.ResponseWriter, r *http.Request, replay *pb.Replay) *Refusal {
+	if stored := valueOf(replay.Envelope, requestDigestHeader); stored != "" && x.isPartial() {
+		if refusal := x.compareUpload(w, r, stored); refusal != nil {
+			return x.refuse(refusal)
+		}
+	}
 	response, refusal := decode(replay.Envelope)
 	switch {
 	case refusal == nil:
@@ -137,6 +150,7 @@ func (x *exchange) replayHTTP(w http.ResponseWriter, replay *pb.Replay) *Refusal
 	case x.Key.isWebhook() && refusal.outcome != nil && refusal.outcome.Status/100 == 2:
 		response = Response{Status: refusal.outcome.Status, Header: http.Header{}}
 	default:
+		markFailure(w.Header(), isFailure(replay.Envelope))
 		return x.refuse(refusal)
 	}
 	var share memory.Share

@@ -9,8 +9,6 @@ import (
 	"holdfast.invalid/holdfast/internal/advice"
 )
 
-var credentialHeaders = []string{"authorization", "cookie", "x-api-key", "api-key"}
-
 // holder returns the outer middleware's exchange that holds this key for this request, or nil. A request must not wait
 // for itself.
 func (x *exchange) holder(ctx context.Context) *exchange {
@@ -29,15 +27,6 @@ func (x *exchange) checkMounting(r *http.Request) {
 		x.warn("the endpoint is named by a wildcard, so all routes below it share one policy and their webhook events: " +
 			"in a subrouter of chi, mount the middleware with With or Group. Retries of earlier requests then get key-reused. " +
 			"For a webhook, the new name " + advice.ChangesKeys)
-	}
-	if x.scope != "" || x.Tenant != nil {
-		return
-	}
-	for _, name := range credentialHeaders {
-		if x.header.Get(name) != "" && !slices.Contains(x.contract.FingerprintHeaders, name) {
-			x.warn("requests have credentials, but their keys have no scope: "+
-				"a caller who sends another's key and request gets that response; set Scope. A new scope "+advice.ChangesKeys, "header", name)
-		}
 	}
 }
 

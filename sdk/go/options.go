@@ -36,15 +36,18 @@ const (
 type Options struct {
 	// Tenant returns the tenant of the authenticated caller; "" is refused with 401. Default: that of the client.
 	Tenant func(*http.Request) string
-	// Scope returns the authenticated caller, who then has keys of its own; "" is refused with 401. Without it, all
-	// callers of a tenant share their keys, and so their responses.
+	// Scope returns the authenticated caller, who then has keys of its own; "" is refused with 401. Without it, a key
+	// belongs to the credentials and the host name that first used it, and anyone else gets other-caller.
 	Scope func(*http.Request) string
+	// SharedKeys states that all callers are one, so each gets the response of a key whatever its credentials are.
+	SharedKeys bool
 	// Endpoint returns the name that selects the policy. Default, and for "": method and path. If paths contain
-	// identifiers, return the route.
+	// identifiers, return the route. A signed webhook needs it.
 	Endpoint func(*http.Request) string
 	// Key says where the key is. Default: the header of the profile.
 	Key KeySource
-	// Methods are protected. Default: POST and PATCH.
+	// Methods are those for which a stage requires a key. Default: POST and PATCH. Any other write is protected if it
+	// has a key in its header.
 	Methods []string
 
 	Profile Profile
@@ -58,8 +61,11 @@ type Options struct {
 	// Stage, Lease and Retention replace those of the policy.
 	Stage            Stage
 	Lease, Retention time.Duration
-	// OnFailure is [Release] or [Lapse], for a 5xx, a 408, or most 4xx of a webhook. By default the retry runs at once
-	// as a possible duplicate, unless the policy holds lapsed keys.
+	// Repeatable states that the handler is safe to repeat: after a failure or a crash the retry runs as a possible
+	// duplicate. The severity critical, or a policy with on_lapse = "hold", overrules it.
+	Repeatable bool
+	// OnFailure is [Release] or [Lapse], for a 5xx, a 408, or most 4xx of a webhook. By default the failure of a request
+	// is stored, and the key of a webhook is held.
 	OnFailure Disposition
 
 	// Wait is how long a request waits for a running attempt of its key. Default: 10 s. Negative: not at all.
@@ -89,7 +95,7 @@ type Event struct {
 	Endpoint string
 	Stage    Stage
 	// Verdict is one of the constants, the code of a [Refusal], "no-key", "died", "caller-gone" or "unseen". A second
-	// event, "failed-late", follows if a handler panics after its outcome was stored.
+	// event, "failed-late", follows if a handler panics after its response was stored.
 	Verdict Verdict
 	// Err is the failure of a call of the store, if there was one.
 	Err error
@@ -110,6 +116,10 @@ func (o Options) validate() error {
 		o.Key.err)
 	if o.OnFailure != ByOutcome && o.OnFailure != Release && o.OnFailure != Lapse {
 		err = errors.Join(err, errors.New("holdfast: OnFailure is neither Release nor Lapse: the policy names stored statuses"))
+	}
+	if o.Key.isSigned() && o.Endpoint == nil {
+		err = errors.Join(err, errors.New("holdfast: a signed webhook has no Endpoint: give it a name that no other receiver of the "+
+			`tenant has. One that is in use keeps its present name, such as "POST /hooks/stripe", so that earlier events stay known`))
 	}
 	return err
 }

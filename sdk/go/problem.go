@@ -23,19 +23,20 @@ var catalog = map[string]struct {
 	advice int
 	title  string
 }{
-	"key-missing":               {400, codes.InvalidArgument, rejected, "The idempotency key is missing"},
-	"key-invalid":               {400, codes.InvalidArgument, rejected, "The idempotency key is not valid"},
-	"signature-invalid":         {400, codes.InvalidArgument, 0, "The signature of the webhook is not valid"},
-	"tenant-missing":            {401, codes.Unauthenticated, 0, "The tenant of the request is unknown"},
-	"request-unreadable":        {400, codes.InvalidArgument, retryable, "The request cannot be read"},
-	"request-timeout":           {408, codes.DeadlineExceeded, retryable, "The request did not arrive in time"},
-	"repeatability-unsupported": {501, codes.Unimplemented, rejected, "Requests with this method are not protected"},
-	"store-unavailable":         {503, codes.Unavailable, retryable, "The store is not available"},
-	"gateway-overloaded":        {503, codes.ResourceExhausted, retryable, "The service has too many requests"},
-	"body-consumed":             {500, codes.Internal, advisesRetry, "The request body was read before it could be compared"},
+	"key-missing":        {400, codes.InvalidArgument, rejected, "The idempotency key is missing"},
+	"key-invalid":        {400, codes.InvalidArgument, rejected, "The idempotency key is not valid"},
+	"signature-invalid":  {400, codes.InvalidArgument, 0, "The signature of the webhook is not valid"},
+	"tenant-missing":     {401, codes.Unauthenticated, 0, "The tenant of the request is unknown"},
+	"request-unreadable": {400, codes.InvalidArgument, retryable, "The request cannot be read"},
+	"request-timeout":    {408, codes.DeadlineExceeded, retryable, "The request did not arrive in time"},
+	"store-unavailable":  {503, codes.Unavailable, retryable, "The store is not available"},
+	"gateway-overloaded": {503, codes.ResourceExhausted, retryable, "The service has too many requests"},
+	"body-consumed":      {500, codes.Internal, advisesRetry, "The request body was read before it could be compared"},
+	"handler-failed":     {500, codes.Internal, advisesRetry, "The service has failed to execute the request"},
 
 	CodeKeyReused:         {409, codes.InvalidArgument, advisesRetry | rejected, "The idempotency key was used for another request"},
 	CodeNotComparable:     {409, codes.FailedPrecondition, advisesRetry, "The request cannot be compared with the key's first one"},
+	CodeOtherCaller:       {409, codes.FailedPrecondition, advisesRetry, "The idempotency key was used by another caller"},
 	CodeInProgress:        {409, codes.Aborted, retryable | advisesRetry, "The same request is being executed"},
 	CodeOutcomeUnknown:    {409, codes.FailedPrecondition, advisesRetry, "It is not known whether an earlier attempt was executed"},
 	CodeInDoubt:           {503, codes.Unavailable, retryable, "A failed region may have executed the request"},
@@ -91,6 +92,8 @@ func (r *Refusal) response(o *Options, epoch string) Response {
 
 func (r *Refusal) status(o *Options) int {
 	switch {
+	case r.ownStatus != 0:
+		return r.ownStatus
 	case r.Code == CodeKeyReused && o.Profile == ProfileIETF:
 		return http.StatusUnprocessableEntity
 	case r.Code == CodeKeyReused && (o.Profile == ProfileStripe || o.Profile == ProfileOASIS):

@@ -19,14 +19,17 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 		return nil, nil, x.refuse(refusal)
 	}
 	defer x.m.client.tasks.add(nil)()
-	d, mayFailOpen := x.decide()
+	first := x.call
+	first.passesGate = x.failsOpen()
+	// The call outlives the caller of the request, so that a grant is released and does not lapse.
+	d := x.m.client.reserve(rpc.NewRequest(), first)
 	x.epoch = d.epoch
 	if d.replay != nil {
 		return nil, d.replay, nil
 	}
 	if d.err != nil {
 		switch code := refusalOf(d.err).Code; {
-		case code == CodeKeyReused || code == CodeNotComparable:
+		case code == CodeKeyReused || code == CodeNotComparable || code == CodeOtherCaller:
 			replay, refusal := x.recallRedirect(caller, d.err)
 			return nil, replay, refusal
 		case d.permission == rpc.Closed:
@@ -35,7 +38,7 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 		// The remaining cases are for failures that the gate has not judged, as with nodes before 0.9.0.
 		case hasCode(d.err, "overloaded") && x.failsOpen() && x.findsKeyUnused():
 			// An overloaded store may refuse a replay too, so only such a request fails open.
-		case !mayFailOpen || !x.failsOpenAfter(d.err):
+		case !x.failsOpenAfter(d.err):
 			return nil, nil, x.refuse(d.err)
 		}
 	}
@@ -55,43 +58,50 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 	if err != nil {
 		return nil, nil, x.refuse(err)
 	}
-	execution.request = x
+	execution.request, x.execution = x, execution
 	execution.outer = FromContext(caller)
 	return execution, nil, nil
-}
-
-// decide outlives the caller of the request, so that a grant is released and does not lapse.
-func (x *exchange) decide() (d decision, mayFailOpen bool) {
-	if x.Key.isSigned() {
-		return x.reserveDelivery()
-	}
-	first := x.call
-	first.passesGate = x.failsOpen()
-	return x.m.client.reserve(rpc.NewRequest(), first), true
 }
 
 // findsKeyUnused reports whether the store shows that no attempt has the key, and that none has completed it.
 func (x *exchange) findsKeyUnused() bool {
 	record, err := x.m.client.Lookup(rpc.NewRequest(), x.call.tenant, x.key)
 	state := record.GetState()
-	isFree := errors.Is(err, ErrNotFound) || state == pb.KeyState_KEY_STATE_ABSENT || state == pb.KeyState_KEY_STATE_RELEASED
-	return isFree && (!x.Key.isSigned() || !x.mayHaveSecondReceiver())
+	return errors.Is(err, ErrNotFound) || state == pb.KeyState_KEY_STATE_ABSENT || state == pb.KeyState_KEY_STATE_RELEASED
 }
 
 // replayed reports a replay, and marks its header.
 func (x *exchange) replayed(header http.Header, replay *pb.Replay) {
 	x.completed = time.UnixMilli(int64(replay.CompletedAtUnixMs))
 	x.report(Replayed, nil)
-	x.mark(header, Replayed, completion{
-		expires:     time.UnixMilli(int64(replay.ExpiresAtUnixMs)),
-		unavailable: valueOf(replay.Envelope, unavailableHeader),
-	})
+	done := completionOf(replay.Envelope, nil)
+	done.expires = time.UnixMilli(int64(replay.ExpiresAtUnixMs))
+	x.mark(header, Replayed, done)
+	if replay.Envelope.GetStatus() == http.StatusTooManyRequests && !done.isFailure {
+		header.Set("Idempotency-Hint", "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header")
+	}
+}
+
+// keep ends an execution whose response the store gets. If another attempt was recorded first, the result has its
+// response. Report any other result with [exchange.recorded].
+func (x *exchange) keep(d Disposition, envelope *pb.Envelope, requestDigest string) completion {
+	addLine(envelope, requestDigestHeader, requestDigest)
+	if d == storeForCaller {
+		verdict, err := x.execution.refuse(envelope, x.call.caller, x.RecordTimeout)
+		return completion{err: err, ofRefusal: verdict}
+	}
+	if d == storeFailure {
+		addLine(envelope, outcomeHeader, unknownOutcome)
+	}
+	return x.execution.record(envelope, x.RecordTimeout)
 }
 
 // recorded reports an execution whose caller gets its own response, and marks the header of that.
 func (x *exchange) recorded(header http.Header, done completion) {
 	verdict := Executed
-	if done.err != nil || done.first != nil {
+	if done.ofRefusal != "" {
+		verdict = done.ofRefusal
+	} else if done.err != nil || done.first != nil {
 		verdict = Unrecorded
 	}
 	x.report(verdict, done.err)
@@ -111,15 +121,9 @@ func (x *exchange) die(e *Execution) {
 	x.report("died", err)
 }
 
-// leaveUnanswered ends an execution whose error is answered outside the middleware, with a status that stays unseen.
-func (x *exchange) leaveUnanswered(header http.Header, e *Execution) {
-	if e.Disposition() == Release {
-		x.leave(header, e, Release)
-		return
-	}
-	_, err := e.leave(x.dispositionOfUnanswered(e.Disposition()), x.RecordTimeout)
-	x.report(Unknown, err)
-	x.mark(header, Unknown, completion{})
+// failure returns the envelope for a handler that has no response.
+func (x *exchange) failure(status int) *pb.Envelope {
+	return handlerFailed(status).response(x.Options, "").encode(anyHeader)
 }
 
 // mark writes the headers that say what happened to the key. They replace those of the application.
@@ -135,14 +139,22 @@ func (x *exchange) mark(header http.Header, verdict Verdict, done completion) {
 	setIf(header, expires, "Idempotency-Expires", done.expires.UTC().Format(time.RFC3339))
 	setIf(header, protected && x.epoch != "", "Holdfast-Epoch", x.epoch)
 	setIf(header, protected && done.unavailable != "", "Idempotency-Replay-Unavailable", done.unavailable)
+	markFailure(header, done.isFailure)
 	setIf(header, accepted && x.Profile == ProfileOASIS, "Repeatability-Result", "accepted")
+}
+
+// markFailure tells a caller that the work may have happened, and that no retry changes the response.
+func markFailure(header http.Header, isFailure bool) {
+	if setIf(header, isFailure, "Idempotency-Outcome", unknownOutcome); isFailure {
+		header.Set("Stripe-Should-Retry", "false")
+	}
 }
 
 // redirectCall reserves the child key under which a 307 or 308 is stored. Such a redirect releases the key, and the
 // request that follows it takes the key for another address. A retry at the first address then differs from that.
 func (x *exchange) redirectCall() reserveCall {
 	call := x.call
-	call.key, call.wait = keys.Child(call.key, "redirect "+x.path()), 0
+	call.key, call.wait, call.repeatable = keys.Child(call.key, "redirect "+x.path()), 0, true
 	return call
 }
 

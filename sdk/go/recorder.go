@@ -17,6 +17,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/net/http/httpguts"
+
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/memory"
 )
@@ -26,12 +28,11 @@ var errReplaced = errors.New("holdfast: the caller got the response of another a
 type recorderState int
 
 const (
-	holding    recorderState = iota // Nothing was recorded or sent.
-	hashing                         // The response is too long. It is passed on, and its outcome is recorded at its end.
-	outlasting                      // The response is not stored. It is passed on, and the key is kept while the handler runs.
-	passing                         // The outcome was recorded, and the rest is passed on.
-	replaced                        // Another attempt was recorded first, and its response was sent.
-	closed                          // The handler has ended. A framework may still write an error page.
+	holding  recorderState = iota // Nothing was recorded or sent.
+	relaying                      // The response is passed on as it comes. The key is kept while the handler runs, and ends when it returns.
+	passing                       // The outcome was recorded, and the rest is passed on.
+	replaced                      // Another attempt was recorded first, and its response was sent.
+	closed                        // The handler has ended. A framework may still write an error page.
 )
 
 // recorder holds a response back until its outcome is recorded, unless it is a stream or too long.
@@ -42,8 +43,10 @@ type recorder struct {
 	upload    *upload
 	live      http.Header // What the handler changes. Timers never touch it.
 
-	outerBefore      progress
-	expectsErrorPage bool
+	outerBefore progress
+	isCancelled bool // The context of the handler had ended when the handler did.
+	hasError    bool // The handler has left an error to Gin,
+	errorStatus int  // and has set this status.
 
 	mu      sync.Mutex
 	state   recorderState
@@ -55,19 +58,21 @@ type recorder struct {
 	share   memory.Share
 	flushed bool
 	silence *time.Timer
-	hash    hash.Hash // Nil once a part of the body was lost.
-	// While hashing, recordOnce ends the execution: after the body or at the work limit. It does not need mu, which a
-	// write to a slow caller holds.
-	recordOnce sync.Once
-	workLimit  *time.Timer
+	// While relaying: why the body is not stored, how much of it was written, and whether the caller has missed a part.
+	reason  string
+	written int64
+	isLost  bool
+	hash    hash.Hash // Nil for a stream.
+	// Set while the key waits for the status of Echo's error page.
+	errorPage *time.Timer
 }
 
 func newRecorder(x *exchange, execution *Execution, upload *upload, w wrapper) *recorder {
 	return &recorder{wrapper: w, x: x, execution: execution, upload: upload, live: w.Header().Clone(), outerBefore: w.outerProgress()}
 }
 
-// ExpectErrorPage is called by holdfastgin after a handler that has left its error to outer middleware.
-func (r *recorder) ExpectErrorPage() { r.expectsErrorPage = true }
+// NoteError is called by holdfastgin after a handler that has left an error to outer middleware.
+func (r *recorder) NoteError(status int) { r.hasError, r.errorStatus = true, status }
 
 func (r *recorder) Header() http.Header {
 	r.mu.Lock()
@@ -83,6 +88,9 @@ func (r *recorder) WriteHeader(status int) {
 	defer r.mu.Unlock()
 	switch {
 	case r.state == closed:
+		if r.errorPage != nil && !isInformational(status) {
+			r.endWithError(status, r.live)
+		}
 		r.ResponseWriter.WriteHeader(status)
 	case r.status == 0 && isInformational(status):
 		outer := r.ResponseWriter.Header().Clone()
@@ -115,12 +123,29 @@ func (r *recorder) Write(p []byte) (int, error) {
 		return 0, errReplaced
 	}
 	n, err := r.ResponseWriter.Write(p)
-	if err != nil {
-		r.hash = nil
-	} else if r.hash != nil {
+	if r.state != relaying {
+		return n, err
+	}
+	if r.written += int64(len(p)); r.hash != nil {
 		r.hash.Write(p)
 	}
-	return n, err
+	if r.unlessCallerLeft(err) != nil {
+		return n, err
+	}
+	return len(p), nil
+}
+
+// unlessCallerLeft hides the error of a write from a handler that streams, until the work limit. A handler that
+// returned at it would leave half of its work, and look like one that has finished.
+func (r *recorder) unlessCallerLeft(err error) error {
+	if err == nil || r.state != relaying || errors.Is(err, http.ErrNotSupported) {
+		return err
+	}
+	if r.length < 0 && r.disposition().keepsResponse() && r.execution.renewal.left() > 0 {
+		return nil
+	}
+	r.isLost = true
+	return err
 }
 
 func (r *recorder) Flush() { r.FlushError() }
@@ -130,7 +155,7 @@ func (r *recorder) FlushError() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.begin(http.StatusOK); r.state != holding {
-		return r.controller().Flush()
+		return r.unlessCallerLeft(r.controller().Flush())
 	}
 	if r.flushed = true; r.silence == nil {
 		r.silence = time.AfterFunc(r.x.StreamAfter, r.onSilence)
@@ -147,7 +172,7 @@ func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	}
 	conn, buffer, err := r.controller().Hijack()
 	if err == nil && r.state == holding {
-		r.state = outlasting
+		r.state, r.reason = relaying, streaming
 		r.setHead(http.StatusSwitchingProtocols, http.Header{})
 	}
 	return conn, buffer, err
@@ -158,77 +183,123 @@ func (r *recorder) finish() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	defer r.close()
+	r.isCancelled = r.ctx.Err() != nil
 	switch outer := r.outerProgress(); {
 	case r.status != 0:
 	// The response has gone to the framework's own writer. It is not the empty 200 that this one has seen.
 	case outer != r.outerBefore && outer.status >= http.StatusOK:
 		r.x.warn("a response was written past the middleware, and is not replayed: in Gin, use holdfastgin and no HandleContext")
-		r.state = outlasting
+		r.state, r.reason = relaying, streaming
 		r.setHead(outer.status, r.ResponseWriter.Header().Clone())
 	// A handler that has given up, or whose error is still to be answered, has not succeeded.
-	case r.ctx.Err() != nil:
+	case r.isCancelled:
 		r.x.leave(r.live, r.execution, cmp.Or(r.execution.Disposition(), Lapse))
 		r.setOuterHeader(r.live)
 		return
-	case r.expectsErrorPage || r.isInsideEcho():
-		r.x.leaveUnanswered(r.live, r.execution)
+	case r.hasError:
+		r.endWithError(r.errorStatus, r.live)
 		r.setOuterHeader(r.live)
+		return
+	case r.isInsideEcho():
+		r.awaitErrorPage()
 		return
 	}
 	if r.begin(http.StatusOK); r.state == holding && !r.isShort() {
 		r.judged = r.x.judgeBody(r.judged, r.body)
 	}
 	switch disposition := r.disposition(); {
-	case r.state == hashing:
-		r.recordOutcome(sizeExceeded, r.hash)
-	case r.state == outlasting && disposition == Store:
-		r.recordOutcome(streaming, nil)
-	case r.state == outlasting:
-		r.leave(disposition)
+	case r.state == relaying:
+		r.endRelay(!r.isCancelled && !r.isLost && r.written >= r.length && !(r.hasError && r.status < 400))
 	case r.state != holding:
-	case disposition != Store:
+	case !disposition.keepsResponse():
 		r.leave(disposition)
 		r.send(passing)
 	case r.isShort():
-		r.record(encodeOutcome(r.status, streaming, ""))
+		r.leave(Lapse)
+		r.send(passing)
 	default:
-		r.record(r.envelope())
+		r.record()
 	}
 	if r.state != replaced {
 		r.copyTrailers()
 	}
 }
 
-// abort is called when the handler has panicked. What it has flushed stands. Anything else is dropped, because what
+// abort is called when the handler has panicked. What it has flushed is sent. Anything else is dropped, because what
 // failed may be a deferred commit.
 func (r *recorder) abort() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	defer r.close()
+	r.isCancelled = r.ctx.Err() != nil
 	if r.state == holding && r.flushed {
 		r.stream()
 	}
-	if r.state == holding || r.state == outlasting {
+	switch {
+	case r.state == holding && r.status == 0 && r.storesPanic():
+		r.x.recorded(r.ResponseWriter.Header(), r.x.keep(storeFailure, r.x.failure(0), r.upload.digest()))
+	case r.state == relaying && r.isAbandonedDownload() && r.disposition().keepsResponse():
+		r.endRelay(false)
+		r.x.report("failed-late", nil)
+	case r.state == holding || r.state == relaying:
 		r.x.die(r.execution)
 		// Echo takes the dropped response for sent and writes no error page, so the server would send an empty 200.
 		if r.state == holding && r.status != 0 && r.isInsideEcho() {
 			r.ResponseWriter.WriteHeader(http.StatusInternalServerError)
 		}
-		return
+	default:
+		r.x.report("failed-late", nil)
 	}
-	if r.state == hashing {
-		r.recordOutcome(sizeExceeded, nil)
+}
+
+// storesPanic is false for a handler that was cancelled, or lacks a part of its request.
+func (r *recorder) storesPanic() bool {
+	return r.x.mayStorePanic(false) && !r.isCancelled && !r.upload.brokeBefore(http.StatusInternalServerError)
+}
+
+// awaitErrorPage leaves the ending to the status that Echo writes after all middleware has returned. A handler that has
+// returned no error gets no page.
+func (r *recorder) awaitErrorPage() {
+	r.x.mark(r.live, Unknown, completion{})
+	r.setOuterHeader(r.live)
+	r.errorPage = time.AfterFunc(r.x.StreamAfter, func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if r.errorPage != nil {
+			r.endWithError(0, http.Header{})
+		}
+	})
+}
+
+// endWithError ends an execution whose error is answered outside the middleware, and marks the header of that answer.
+// A status below 400 is not that of the answer, which then counts as a panic.
+func (r *recorder) endWithError(status int, header http.Header) {
+	if r.errorPage != nil {
+		r.errorPage.Stop()
+		r.errorPage = nil
 	}
-	r.x.report("failed-late", nil)
+	disposition := r.execution.Disposition()
+	switch {
+	case disposition == Release || disposition == Lapse:
+	case status >= http.StatusBadRequest:
+		disposition = cmp.Or(disposition, r.x.judge(status, header, nil, r.upload).disposition)
+	case r.storesPanic():
+		disposition, status = storeFailure, 0
+	default:
+		disposition = r.x.dispositionOfUnknownEffect()
+	}
+	if disposition.keepsResponse() {
+		r.x.recorded(header, r.x.keep(disposition, r.x.failure(status), r.upload.digest()))
+	} else {
+		r.x.leave(header, r.execution, disposition)
+	}
 }
 
 func (r *recorder) close() {
 	r.state, r.live = closed, r.ResponseWriter.Header()
 	r.x.m.responses.Free(&r.share)
-	for _, timer := range []*time.Timer{r.silence, r.workLimit} {
-		if timer != nil {
-			timer.Stop()
-		}
+	if r.silence != nil {
+		r.silence.Stop()
 	}
 }
 
@@ -259,56 +330,59 @@ func (r *recorder) onSilence() {
 	}
 	switch {
 	case r.state != holding || r.isShort():
-	case (r.length >= 0 || !r.allowsBody()) && r.disposition() == Store:
-		r.record(r.envelope())
+	case (r.length >= 0 || !r.allowsBody()) && r.disposition().keepsResponse():
+		r.record()
 	default:
 		r.stream()
 	}
 }
 
-// stream records the status now, because the body may never end.
-func (r *recorder) stream() {
-	if r.disposition() == Store {
-		r.record(encodeOutcome(r.status, streaming, ""))
-	} else {
-		r.outlast()
-	}
-}
-
-func (r *recorder) outlast() {
-	r.x.mark(r.header, Unknown, completion{})
-	r.send(outlasting)
-}
+func (r *recorder) stream() { r.relay(streaming) }
 
 func (r *recorder) overflow() {
-	if r.disposition() != Store {
-		r.outlast()
-		return
-	}
 	r.hash = sha256.New()
 	r.hash.Write(r.body)
-	// The request was executed, even if its caller reads for longer than the lease is extended.
-	r.workLimit = time.AfterFunc(r.execution.renewal.left(), func() { r.recordOutcome(sizeExceeded, nil) })
-	r.x.mark(r.header, Executed, completion{unavailable: sizeExceeded})
-	r.send(hashing)
+	r.relay(sizeExceeded)
 }
 
-// recordOutcome records a response that was passed on.
-func (r *recorder) recordOutcome(reason string, body hash.Hash) {
-	r.recordOnce.Do(func() {
+// relay records nothing yet, because the handler may fail before it has done its work.
+func (r *recorder) relay(reason string) {
+	r.reason, r.written = reason, int64(len(r.body))
+	if d := r.disposition(); d == Store || d == storeFailure {
+		r.x.mark(r.header, Executed, completion{unavailable: reason, isFailure: d == storeFailure})
+	} else {
+		r.x.mark(r.header, Unknown, completion{})
+	}
+	r.send(relaying)
+}
+
+// endRelay ends the execution of a response that was passed on. isWhole says whether the handler has ended its body.
+func (r *recorder) endRelay(isWhole bool) {
+	disposition := r.disposition()
+	switch {
+	case !disposition.keepsResponse():
+		r.leave(disposition)
+	case !isWhole && !r.isAbandonedDownload():
+		r.leave(Lapse)
+	default:
 		var digest string
-		if body != nil {
-			digest = fmt.Sprintf("%x", body.Sum(nil))
+		if isWhole && r.hash != nil {
+			digest = fmt.Sprintf("%x", r.hash.Sum(nil))
 		}
-		r.x.recorded(http.Header{}, r.execution.record(encodeOutcome(r.status, reason, digest), r.x.RecordTimeout))
-	})
+		r.x.recorded(http.Header{}, r.x.keep(disposition, encodeOutcome(r.status, r.reason, digest), r.upload.digest()))
+	}
+}
+
+// isAbandonedDownload reports whether the caller has left a body whose length was declared, and whose work is so done.
+func (r *recorder) isAbandonedDownload() bool {
+	return r.reason == sizeExceeded && r.length >= 0 && r.isLost
 }
 
 // record records a response that was held, and sends the one that retries get.
-func (r *recorder) record(envelope *pb.Envelope) {
+func (r *recorder) record() {
 	ctx, cancel := context.WithTimeout(context.Background(), r.x.RecordTimeout)
 	defer cancel()
-	done := r.x.revealCookies(ctx, r.execution.record(envelope, r.x.RecordTimeout))
+	done := r.x.revealCookies(ctx, r.x.keep(r.disposition(), r.envelope(), r.upload.digest()))
 	if result := done.result(Response{}); result.Verdict == Replayed {
 		r.state = replaced
 		r.x.replayed(result.Header, done.first)
@@ -338,7 +412,9 @@ func (r *recorder) envelope() *pb.Envelope {
 	isWebCall := webTypeOf(r.status, r.header) != ""
 	envelope := Response{r.status, r.header, r.body}.encode(func(name string) bool {
 		inherited := len(outer.Values(name)) > 0 && slices.Equal(outer.Values(name), r.header.Values(name))
-		return name == "content-type" || isWebCall && slices.Contains(webHeaders, name) || r.x.storesHeader(name) && !inherited
+		// A trailer that is set before the status is among the headers, under a name with a colon.
+		isStored := r.x.storesHeader(name) && !inherited && httpguts.ValidHeaderFieldName(name)
+		return name == "content-type" || isWebCall && slices.Contains(webHeaders, name) || isStored
 	})
 	envelope.Headers = append(envelope.Headers, r.x.storedCookies(r.header, outer)...)
 	return envelope

@@ -15,6 +15,7 @@ import (
 const (
 	CodeKeyReused         = "key-reused"
 	CodeNotComparable     = "request-not-comparable"
+	CodeOtherCaller       = "other-caller"
 	CodeInProgress        = "in-progress"
 	CodeOutcomeUnknown    = "outcome-unknown"
 	CodeInDoubt           = "in-doubt"
@@ -32,10 +33,13 @@ type Refusal struct {
 	Detail     string
 	RetryAfter time.Duration
 
-	header  http.Header
-	reason  string
-	outcome *storedOutcome
-	sealed  bool
+	header    http.Header
+	reason    string
+	outcome   *storedOutcome
+	sealed    bool
+	ownStatus int    // Replaces that of the code, unless it is 0.
+	limit     string // The name of the limit that has refused the key.
+	isFinal   bool   // No retry helps, whatever the code says.
 }
 
 type storedOutcome struct {
@@ -46,15 +50,13 @@ type storedOutcome struct {
 func (r *Refusal) Error() string { return "holdfast: " + r.Code + ": " + r.Detail }
 
 // Retryable reports whether a retry with the same key may succeed, after RetryAfter.
-func (r *Refusal) Retryable() bool { return catalog[r.Code].advice&retryable != 0 }
+func (r *Refusal) Retryable() bool { return catalog[r.Code].advice&retryable != 0 && !r.isFinal }
 
 // Refusals of the middleware, which no application gets to change.
 var (
 	tenantMissing = refuse("tenant-missing", "the tenant of this request is unknown: send it with credentials")
 	unreadable    = refuse("request-unreadable", "the request body ended early: send the request again")
-	unsupported   = refuse("repeatability-unsupported",
-		"requests with this method are not protected: send the request without the header, once")
-	overloaded = refuse("gateway-overloaded",
+	overloaded    = refuse("gateway-overloaded",
 		"this gateway has too many requests in progress. The request was not executed: retry later").after(time.Second)
 	bodyConsumed = refuse("body-consumed", "the request body was read before it reached the idempotency middleware. "+
 		"The request was not executed: mount the middleware before the body parser")
@@ -105,6 +107,19 @@ func notComparable() *Refusal {
 		"another request. It was not executed: send it the same way as the first one")
 }
 
+func otherCaller() *Refusal {
+	return refuse(CodeOtherCaller, "the key was first used with other credentials or another host name, and that request "+
+		"may have been executed: if it was yours, look up its result, and do not send it again under a new key")
+}
+
+// handlerFailed is stored for a handler that has ended without a response.
+func handlerFailed(status int) *Refusal {
+	r := refuse("handler-failed", "the service failed while it executed this request, and the work may have happened: "+
+		"look up its result before you send it again under a new key")
+	r.ownStatus = status
+	return r
+}
+
 func requestTimeout(limit time.Duration) *Refusal {
 	return refuse("request-timeout", "the request body did not arrive within %d ms", limit.Milliseconds())
 }
@@ -144,7 +159,7 @@ func limited(l *pb.Limited) *Refusal {
 	if strings.HasSuffix(l.Limit, "-keys") || strings.HasSuffix(l.Limit, "-bytes") || l.Limit == "endpoints" {
 		r = refuse(CodeQuotaExceeded, "the quota %q is used up: retry later, or request a higher quota", l.Limit)
 	}
-	r.after(duration(l.RetryAfterMs))
+	r.after(duration(l.RetryAfterMs)).limit = l.Limit
 	name := unquotable.ReplaceAllString(l.Limit, "")
 	r.header.Set("RateLimit", fmt.Sprintf("%q;r=0;t=%d", name, secondsUp(r.RetryAfter)))
 	if l.Quota != nil {
@@ -162,6 +177,8 @@ func errorOfOutcome(response *pb.ReserveResponse) error {
 	switch outcome := response.GetOutcome().(type) {
 	case *pb.ReserveResponse_Mismatch:
 		return keyReused()
+	case *pb.ReserveResponse_OtherCaller:
+		return otherCaller()
 	case *pb.ReserveResponse_InProgress:
 		return refuse(CodeInProgress, "the same request is being executed: retry with the same key to get its response").
 			after(duration(outcome.InProgress.GetRetryAfterMs()))
@@ -183,6 +200,20 @@ func errorOfOutcome(response *pb.ReserveResponse) error {
 	default:
 		return unknownAnswer()
 	}
+}
+
+// errorOfJob adds to a refusal what only the author of a job can act on.
+func errorOfJob(err error) error {
+	switch refusal, ok := err.(*Refusal); {
+	case !ok:
+	case refusal.Code == CodeOutcomeUnknown:
+		refusal.Detail += ". The key waits until it is resolved with `holdfast ctl key resolve`. If such an attempt does " +
+			"nothing, let it return ErrNotNow. If the work is safe to repeat, set Repeatable in the Operation"
+	// The key is not granted again, so its message would be redelivered until the queue drops it.
+	case refusal.limit == "attempts":
+		refusal.isFinal = true
+	}
+	return err
 }
 
 // refusalOf returns what a caller learns of an error. Addresses and settings in it are for the operator.

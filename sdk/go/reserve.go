@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -24,12 +25,15 @@ type Operation struct {
 	Key    string
 	// Request is what the key is used for: a [Digest], or any other value, which the store compares by its JSON. A
 	// key that was used for another request is refused. A struct without exported fields is compared by its texts and
-	// numbers when a response is replayed. Any other field that JSON omits is not compared, and is logged once.
+	// numbers when a response is replayed. Any other unexported field is an error, unless it has the tag `json:"-"`.
 	Request any
 	// Endpoint selects the policy. It is compared with the request, unless that is a Digest. Default: "default".
 	Endpoint string
 	// Lease and Retention replace those of the policy.
 	Lease, Retention time.Duration
+	// Repeatable states that the work is safe to repeat: after an error or a crash the retry runs as a possible duplicate.
+	// Otherwise the key is held. The severity critical, or a policy with on_lapse = "hold", overrules it.
+	Repeatable bool
 	// Wait is how long to wait for another attempt that is running.
 	Wait time.Duration
 	// WorkLimit is for how long [Client.Do] extends the lease. Default: 5 min.
@@ -60,8 +64,9 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 	}
 	digest, uncompared := omitted.Find(op.Request)
 	if len(uncompared) > 0 {
-		c.advice.OnceEach("the JSON of a request omits fields, so requests that differ in them count as the same: "+
-			"export them, or pass another value as Request. That "+advice.ChangesFingerprints, "fields", uncompared)
+		return Reservation{}, fmt.Errorf("holdfast: the JSON of the request omits %s, so different requests would count as the same: "+
+			"export such a field, tag it `json:\"-\"` if it does not matter, or pass another value as Request. Any way but the tag %s",
+			strings.Join(uncompared, ", "), advice.ChangesFingerprints)
 	}
 	decided := make(chan decision)
 	c.tasks.start(func() {
@@ -82,7 +87,7 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 			d.grant.omitted = digest
 		}
 		if d.replay == nil {
-			return Reservation{Grant: d.grant}, d.err
+			return Reservation{Grant: d.grant}, errorOfJob(d.err)
 		}
 		if stored := valueOf(d.replay.Envelope, omittedHeader); stored != "" && digest != "" && stored != digest {
 			return Reservation{}, keyReused()
@@ -120,7 +125,7 @@ func (op Operation) encode(tenant string) (reserveCall, error) {
 	}
 	call := reserveCall{
 		tenant: cmp.Or(op.Tenant, tenant), key: op.Key, endpoint: cmp.Or(op.Endpoint, "default"), client: program,
-		lease: op.Lease, retention: op.Retention, wait: op.Wait,
+		lease: op.Lease, retention: op.Retention, wait: op.Wait, repeatable: op.Repeatable,
 	}
 	switch request := op.Request.(type) {
 	case nil:
@@ -152,11 +157,12 @@ type reserveCall struct {
 	client, traceparent    string
 	fingerprint            *pb.Fingerprint
 	lease, retention, wait time.Duration
+	caller                 []byte // Nil if the key belongs to nobody.
+	shared, repeatable     bool
 	// Nothing is executed if the call fails, so a grant that the call leaves behind can be released.
 	failsClosed bool
-	// If the call fails, the gate decides whether its request runs. otherKey, if it is set, must then have no record.
+	// If the call fails, the gate decides whether its request runs.
 	passesGate bool
-	otherKey   string
 }
 
 // decision has one of grant, replay and err.
@@ -173,6 +179,7 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	request := &pb.ReserveRequest{
 		Tenant: call.tenant, Key: call.key, Endpoint: call.endpoint, Fingerprint: call.fingerprint,
 		Nonce: []byte(rand.Text()), ClientVersion: call.client, WaitMs: new(rpc.Millis(call.wait)),
+		Caller: call.caller, Shared: call.shared, Repeatable: call.repeatable,
 	}
 	if call.lease != 0 {
 		request.LeaseMs = new(rpc.Millis(call.lease))
@@ -191,7 +198,7 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	}
 	response := answer.GetReserve()
 	if err != nil && call.passesGate && (isOutage(err) || hasCode(err, "overloaded")) {
-		d.permission, response = c.cluster.Gate(request, call.otherKey, failure)
+		d.permission, response = c.cluster.Gate(request, failure)
 	}
 	if err != nil && response == nil {
 		return decision{err: err, permission: d.permission}

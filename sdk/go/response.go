@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"slices"
@@ -22,6 +24,13 @@ const (
 	trailerPrefix     = "holdfast-trailer-"
 )
 
+const (
+	// outcomeHeader marks the envelope of a failure, after which the work may have happened.
+	outcomeHeader, unknownOutcome = "holdfast-outcome", "unknown"
+	// requestDigestHeader has the digest of a whole request of which the store has compared only the beginning.
+	requestDigestHeader = "holdfast-request-sha256"
+)
+
 // It has the digest of what the JSON of a job's request omits. The fingerprint cannot have it: all versions of this
 // module have to compute the same one.
 const omittedHeader = "holdfast-unexported-sha256"
@@ -32,7 +41,7 @@ const sizeExceeded, streaming = "size-exceeded", "streaming"
 // They belong to one connection, moment, caller or trace.
 var neverStored = strings.Fields(`b3 connection content-length date keep-alive proxy-authenticate proxy-authorization
 	proxy-connection server server-timing set-cookie set-cookie2 te traceparent tracestate trailer transfer-encoding
-	uber-trace-id upgrade www-authenticate x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid
+	uber-trace-id upgrade x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid
 	x-b3-traceid x-cloud-trace-context x-correlation-id x-request-id`)
 
 // Response is what every retry of a key gets.
@@ -42,8 +51,13 @@ type Response struct {
 	Body   []byte
 }
 
-// JSON returns a response with the JSON encoding of value.
+// JSON returns a response with the JSON encoding of value. A reader is an error: its JSON would be {}, and whatever work
+// reading it does would never be done.
 func JSON(status int, value any) (Response, error) {
+	_, encodesItself := value.(json.Marshaler)
+	if _, isStream := value.(io.Reader); isStream && !encodesItself {
+		return Response{}, fmt.Errorf("holdfast: a %T is a stream, which cannot be stored: read it, and pass what it has", value)
+	}
 	body, err := json.Marshal(value)
 	return Response{status, http.Header{"Content-Type": {"application/json"}}, body}, err
 }
@@ -77,6 +91,28 @@ func encodeOutcome(status int, reason, sha256 string) *pb.Envelope {
 	}
 	return envelope
 }
+
+// withoutResponse returns the outcome of an envelope that the store refuses. That always fits.
+func withoutResponse(envelope *pb.Envelope) *pb.Envelope {
+	status := int(envelope.Status)
+	if status < 100 || status > 599 {
+		status = http.StatusOK
+	}
+	outcome := encodeOutcome(status, sizeExceeded, "")
+	for _, name := range []string{outcomeHeader, requestDigestHeader} {
+		addLine(outcome, name, valueOf(envelope, name))
+	}
+	return outcome
+}
+
+// addLine ignores an empty value.
+func addLine(envelope *pb.Envelope, name, value string) {
+	if value != "" {
+		envelope.Headers = append(envelope.Headers, &pb.Header{Name: name, Value: []byte(value)})
+	}
+}
+
+func isFailure(envelope *pb.Envelope) bool { return valueOf(envelope, outcomeHeader) == unknownOutcome }
 
 // decode drops headers that are never stored, since other clients may have stored them.
 func decode(envelope *pb.Envelope) (Response, *Refusal) {

@@ -66,7 +66,10 @@ func (s *shadow) observe() {
 		return
 	}
 	x.call.key, x.call.wait, x.call.retention = fmt.Sprintf("observed.%x", sha256.Sum256([]byte(x.key))), 0, 0
+	x.call.repeatable = true
 	switch d := x.m.client.reserve(context.Background(), x.call); {
+	case d.err != nil && refusalOf(d.err).Code == CodeOtherCaller:
+		x.refuse(keyReused())
 	case d.err != nil:
 		x.refuse(d.err)
 	case d.replay != nil:
@@ -85,12 +88,12 @@ func (s *shadow) follow(grant *Grant) (Verdict, error) {
 	case <-time.After(s.x.WorkLimit):
 	}
 	switch disposition {
-	case Store:
+	case Store, storeFailure:
 		if err := grant.complete(context.Background(), encodeOutcome(http.StatusOK, sizeExceeded, "")).err; err != nil {
 			return Unrecorded, err
 		}
 		return Executed, nil
-	case Release, lapseNow:
+	case Release, lapseNow, storeForCaller:
 		return Released, grant.Release(context.Background())
 	case Lapse, holdNow:
 		return Unknown, nil

@@ -27,13 +27,14 @@ const maxHosts = 1024
 // within a budget for each host. Use it only for services that honour the header. The zero value is ready to use.
 //
 // Within an execution the key is the child key of the step ([WithStep]), or else of method and URL without the query;
-// fencing token and trace are added too. Elsewhere it is random. Headers that the request has are kept.
+// fencing token and trace are added too. Elsewhere it is random. Headers that the request has are kept. A second call
+// of one URL without a step is an error, unless the first has failed: the service would take it for a retry.
 //
 // A request with a body is retried only if it has GetBody. If a request with a key gets no response, the error is an
 // [*Error], which is definite if nothing was ever sent. [KeyOf] returns its key.
 //
-// A retry loop above the transport gets a new random key for each try, so set the key before that loop. If a request
-// without a final answer comes again without a key, one warning goes to [log/slog.Default].
+// Outside an execution, a request without a key takes over that of an equal one which got no final answer in the last
+// 10 minutes, so a retry loop above the transport repeats no effect.
 type Transport struct {
 	// Base sends the requests. Default: [http.DefaultTransport].
 	Base http.RoundTripper
@@ -48,22 +49,33 @@ type Transport struct {
 }
 
 // RoundTrip implements [http.RoundTripper].
-func (t *Transport) RoundTrip(original *http.Request) (*http.Response, error) {
-	r := withOperationHeaders(original)
+func (t *Transport) RoundTrip(original *http.Request) (response *http.Response, err error) {
+	r, isGenerated := withOperationHeaders(original)
+	s := stepOf(r.Context())
+	switch {
+	case !isGenerated:
+	case s.execution == nil:
+		r = t.unanswered.begin(r)
+	case s.key == s.execution.Key:
+		if r, err = s.execution.beginUnnamedCall(r); err != nil {
+			return nil, err
+		}
+	}
 	key := r.Header.Get(keyHeader)
 	if key == "" {
-		return t.base().RoundTrip(r)
+		response, err = t.base().RoundTrip(r)
+	} else {
+		response, err = t.sendWithRetries(r)
 	}
-	first := withRandomKey(r)
-	if first != nil && r.Response == nil {
-		t.unanswered.warnIfRepeated(r)
+	if err == nil {
+		s.execution.noteReceived(response.StatusCode)
 	}
-	response, err := t.sendWithRetries(r)
-	if first != nil && (err != nil || response.StatusCode >= 500 && !isStored(response.Header)) {
-		t.unanswered.remember(first)
+	call := outgoingCallOf(r)
+	if call != nil {
+		call.end(response)
 	}
-	if failure, ok := err.(*Error); ok {
-		failure.key, failure.showsKey = key, first != nil && isNearClientTimeout(r)
+	if failure, ok := err.(*Error); ok && key != "" {
+		failure.key, failure.showsKey = key, call != nil && s.execution == nil && isNearClientTimeout(r)
 	}
 	return response, err
 }
@@ -120,7 +132,8 @@ func (t *Transport) base() http.RoundTripper {
 	return t.Base
 }
 
-func withOperationHeaders(original *http.Request) *http.Request {
+// withOperationHeaders also reports whether it has made the key of a new operation.
+func withOperationHeaders(original *http.Request) (_ *http.Request, isGenerated bool) {
 	var added http.Header
 	s := stepOf(original.Context())
 	switch {
@@ -153,16 +166,16 @@ func withOperationHeaders(original *http.Request) *http.Request {
 	case s.execution == nil:
 		running.WarnIfLost(r.Context(),
 			"an outgoing call gets a random key, because its context has no execution: pass that of the request or job, or set a key")
-		return markRandomKey(r)
+		return r, true
 	default:
-		checkRepeatedCall(r, s)
+		return r, true
 	}
-	return r
+	return r, false
 }
 
 // checkOwnKey only warns: a library's random key looks like a stable one of the application.
 func checkOwnKey(r *http.Request, e *Execution) {
-	work, _ := running.Of(r.Context())
+	work := running.Of(r.Context())
 	key := strings.Trim(r.Header.Get(keyHeader), `"`)
 	if e != nil && work != nil && key != "" && key != e.Key && !keys.IsChild(key) && !keys.IsDerivedUUID(key) {
 		work.Advice.OnceEach("an outgoing call has a key of its own: if that is random, as in Stripe's library, "+
@@ -170,41 +183,15 @@ func checkOwnKey(r *http.Request, e *Execution) {
 	}
 }
 
-// checkRepeatedCall gives a random key to the second call of a URL with a *gin.Context. Programs for 0.3.0, which found
-// no execution there, rely on each such call being executed. Any other call may be a retry, and keeps its key.
-func checkRepeatedCall(r *http.Request, s step) {
-	work, throughGin := running.Of(r.Context())
-	// A job may make any number of calls, and has no *gin.Context.
-	if work == nil || s.execution.request == nil && !throughGin {
-		return
-	}
-	key := r.Header.Get(keyHeader)
-	earlier, isRepeated := work.Calls.LoadOrStore(key, throughGin)
-	if throughGin && earlier == false {
-		earlier, _ = work.Calls.Swap(key, true)
-	}
-	switch {
-	case throughGin && earlier == true && isRepeated && s.key == s.execution.Key:
-		work.Advice.WithStack("an outgoing call gets a random key, because its request has called this url before: name each call with WithStep. " +
-			advice.RepeatsCall)
-		r.Header.Set(keyHeader, keys.Quote(keys.New()))
-	case isRepeated && (throughGin || earlier == true):
-		work.Advice.WithStack("an outgoing call has the key of an earlier call, and is not executed again: unless it is a retry, give it its own step. " +
-			advice.RepeatsCall)
-	}
-}
-
 func isTemporary(response *http.Response) bool {
 	header, status := response.Header, response.StatusCode
 	shouldRetry := strings.ToLower(header.Get("Stripe-Should-Retry"))
 	switch {
-	case status < 400 || shouldRetry == "false":
+	// A stored response is the same for every retry.
+	case status < 400 || shouldRetry == "false" || isStored(header) || header.Get("Idempotency-Outcome") == unknownOutcome:
 		return false
 	case shouldRetry == "true":
 		return true
-	// A stored response is the same for every retry.
-	case isStored(header):
-		return false
 	case status == http.StatusConflict || status == http.StatusLocked:
 		return header.Get("Retry-After") != ""
 	default:

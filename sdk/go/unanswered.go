@@ -1,11 +1,9 @@
 package holdfast
 
 import (
-	"context"
 	"crypto/sha256"
 	"errors"
 	"io"
-	"log/slog"
 	"net/http"
 	"regexp"
 	"slices"
@@ -15,6 +13,8 @@ import (
 
 const (
 	maxUnanswered = 256
+	// After this time an equal request is a new operation, such as the next run of a schedule, and no retry.
+	maxUnansweredAge = 10 * time.Minute
 	// A longer body is not compared: reading it again would delay a call that has failed or was cancelled.
 	maxComparedBytes = maxBodyBytes
 	// http.Client checks its timeout after the transport has returned, so it may replace an error that came before it.
@@ -49,40 +49,42 @@ func isNearClientTimeout(r *http.Request) bool {
 	return r.Cancel != nil && ok && time.Until(deadline) < clientTimeoutMargin
 }
 
-type randomlyKeyed struct{}
-
-// markRandomKey lets the requests that follow redirects of r find it.
-func markRandomKey(r *http.Request) *http.Request {
-	return r.WithContext(context.WithValue(r.Context(), randomlyKeyed{}, r))
-}
-
-// withRandomKey returns the first request of r's chain of redirects if that got a random key, or else nil.
-func withRandomKey(r *http.Request) *http.Request {
-	for r.Response != nil && r.Response.Request != nil {
-		r = r.Response.Request
-	}
-	first, _ := r.Context().Value(randomlyKeyed{}).(*http.Request)
-	return first
-}
-
-// unanswered has digests of the requests that got a random key and no final answer. If one comes again without a key,
-// a retry loop above the transport may be repeating its effect. It may also be a second, equal order, so its key is
-// never reused.
+// unanswered has the random keys of requests that got no final answer. A retry loop above the transport sends such a
+// request again without a key, and with a new one the service would repeat its effect.
 type unanswered struct {
-	mu        sync.Mutex
-	requests  []requestDigest // The oldest first.
-	hasWarned bool
+	mu       sync.Mutex
+	requests []unansweredRequest // The oldest first.
 }
 
-type requestDigest struct{ target, body [sha256.Size]byte }
+type unansweredRequest struct {
+	target, body [sha256.Size]byte
+	key          string
+	since        time.Time
+}
 
-func (u *unanswered) remember(r *http.Request) {
-	u.mu.Lock()
-	hasWarned := u.hasWarned
-	u.mu.Unlock()
-	if hasWarned || !isComparable(r) {
-		return
+// begin gives r the key of an equal request, if there is one. It may replace the body of r by an equal one.
+func (u *unanswered) begin(r *http.Request) *http.Request {
+	if !isComparable(r) {
+		return withOutgoingCall(r, func(*http.Response) {})
 	}
+	own := unansweredRequest{key: r.Header.Get(keyHeader)}
+	earlier, isRetry := u.take(r)
+	if isRetry {
+		own = earlier
+		r.Header.Set(keyHeader, own.key)
+	}
+	return withOutgoingCall(r, func(response *http.Response) {
+		if response != nil && isFinal(response, isRetry) {
+			return
+		}
+		if own.since.IsZero() {
+			own.since = time.Now()
+		}
+		u.remember(r, own)
+	})
+}
+
+func (u *unanswered) remember(r *http.Request, own unansweredRequest) {
 	var body []byte
 	if hasBody(r) {
 		copied, err := r.GetBody()
@@ -94,19 +96,19 @@ func (u *unanswered) remember(r *http.Request) {
 			return
 		}
 	}
-	digest := requestDigest{targetDigest(r), sha256.Sum256(body)}
+	own.target, own.body = targetDigest(r), sha256.Sum256(body)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(u.requests) == maxUnanswered {
 		u.requests = slices.Delete(u.requests, 0, 1)
 	}
-	u.requests = append(u.requests, digest)
+	u.requests = append(u.requests, own)
 }
 
-// warnIfRepeated may replace the body of r by an equal one.
-func (u *unanswered) warnIfRepeated(r *http.Request) {
-	if !isComparable(r) || !u.hasTargetOf(r) {
-		return
+// take removes the request that r repeats, so that two equal operations never share a key.
+func (u *unanswered) take(r *http.Request) (_ unansweredRequest, found bool) {
+	if !u.hasTargetOf(r) {
+		return unansweredRequest{}, false
 	}
 	var body []byte
 	if hasBody(r) {
@@ -115,32 +117,51 @@ func (u *unanswered) warnIfRepeated(r *http.Request) {
 		body, err = readCompared(r.Body)
 		r.Body = &resumedBody{r.Body, body, err}
 	}
-	digest := requestDigest{targetDigest(r), sha256.Sum256(body)}
+	target, digest := targetDigest(r), sha256.Sum256(body)
 	u.mu.Lock()
-	isRepeated := !u.hasWarned && slices.Contains(u.requests, digest)
-	if isRepeated {
-		u.requests, u.hasWarned = nil, true
+	defer u.mu.Unlock()
+	for i, earlier := range u.requests {
+		if earlier.target == target && earlier.body == digest {
+			u.requests = slices.Delete(u.requests, i, i+1)
+			return earlier, true
+		}
 	}
-	u.mu.Unlock()
-	if isRepeated {
-		slog.Warn("a request without a final answer is sent again with a new random key, so it may be executed twice: "+
-			"if a retry loop is above the transport, set Idempotency-Key before that loop. See docs/guides/outgoing.md",
-			"method", r.Method, "host", r.URL.Host)
-	}
+	return unansweredRequest{}, false
 }
 
 func (u *unanswered) hasTargetOf(r *http.Request) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	u.requests = slices.DeleteFunc(u.requests, func(e unansweredRequest) bool { return time.Since(e.since) > maxUnansweredAge })
 	if len(u.requests) == 0 {
 		return false
 	}
 	target := targetDigest(r)
-	return slices.ContainsFunc(u.requests, func(d requestDigest) bool { return d.target == target })
+	return slices.ContainsFunc(u.requests, func(e unansweredRequest) bool { return e.target == target })
+}
+
+// isFinal reports whether a response ends its operation. It does not if it invites a retry, or leaves open whether the
+// work has happened.
+func isFinal(response *http.Response, isRetry bool) bool {
+	header, status := response.Header, response.StatusCode
+	switch {
+	case header.Get("Idempotency-Outcome") == unknownOutcome:
+		return false
+	// These may refuse the caller before the key is looked at, so they say nothing about an earlier send.
+	case status == http.StatusUnauthorized || status == http.StatusForbidden || status == http.StatusProxyAuthRequired:
+		return !isRetry
+	case isStored(header):
+		return true
+	case status >= 500 || isTemporary(response) || Verdict(header.Get("Idempotency-Status")) == Unknown:
+		return false
+	// The 409s of Holdfast have this header, and after each of them a new key could repeat the work.
+	default:
+		return status != http.StatusConflict || header.Get("Stripe-Should-Retry") == ""
+	}
 }
 
 func targetDigest(r *http.Request) [sha256.Size]byte {
-	return sha256.Sum256([]byte(r.Method + " " + r.URL.String()))
+	return sha256.Sum256([]byte(r.Method + " " + r.URL.String() + credentialsOf(r.Header)))
 }
 
 func readCompared(body io.Reader) ([]byte, error) {

@@ -4,64 +4,107 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log"
 	"net/http"
-	"os"
 	"strings"
 	"testing"
+	"testing/iotest"
+	"time"
 
 	"holdfast.invalid/holdfast/internal/check"
 	"holdfast.invalid/holdfast/keys"
 )
 
-// loopWarnings returns a function that counts the warnings about a retry loop.
-func loopWarnings(t *testing.T) func() int {
-	var logs strings.Builder
-	log.SetOutput(&logs)
-	t.Cleanup(func() { log.SetOutput(os.Stderr) })
-	return func() int { return strings.Count(logs.String(), "retry loop") }
-}
-
-func TestOnlyARepeatedRequestWithoutAFinalAnswerIsLogged(t *testing.T) {
+func TestARepeatedRequestTakesOverTheKeyOfOneWithoutAFinalAnswer(t *testing.T) {
 	long := strings.Repeat("7", maxComparedBytes+1)
+	const failure = "500\nIdempotency-Status: executed\nIdempotency-Outcome: unknown"
 	for name, c := range map[string]struct {
-		answers  []any
-		bodies   []string
-		warnings int
+		answers []any
+		bodies  []string
+		isTaken bool // The last send has the key of the first.
 	}{
-		"an error":          {[]any{io.EOF}, []string{"7", "7", "7"}, 1},
-		"a 5xx":             {[]any{504, 201}, []string{"7", "8", "7"}, 1},
-		"no body":           {[]any{504}, []string{"", ""}, 1},
-		"after a redirect":  {[]any{"307\nLocation: /moved", io.EOF, 201}, []string{"7", "7"}, 1},
-		"two equal orders":  {[]any{201}, []string{"7", "7"}, 0},
-		"a refusal":         {[]any{429}, []string{"7", "7"}, 0},
-		"a stored 5xx":      {[]any{"500\nIdempotency-Status: executed"}, []string{"7", "7"}, 0},
-		"another body":      {[]any{io.EOF}, []string{"7", "8"}, 0},
-		"a body over limit": {[]any{io.EOF}, []string{long, long}, 0},
+		"an error":          {[]any{io.EOF}, []string{"7", "7", "7"}, true},
+		"a 5xx":             {[]any{504, 201}, []string{"7", "8", "7"}, true},
+		"no body":           {[]any{504}, []string{"", ""}, true},
+		"after a redirect":  {[]any{"307\nLocation: /moved", io.EOF, 201}, []string{"7", "7"}, true},
+		"a limit":           {[]any{429}, []string{"7", "7"}, true},
+		"in progress":       {[]any{"409\nRetry-After: 1"}, []string{"7", "7"}, true},
+		"a stored failure":  {[]any{failure}, []string{"7", "7"}, true},
+		"a held key":        {[]any{"409\nStripe-Should-Retry: false"}, []string{"7", "7"}, true},
+		"a denied retry":    {[]any{io.EOF, 403}, []string{"7", "7", "7"}, true},
+		"a denial":          {[]any{403}, []string{"7", "7"}, false},
+		"two equal orders":  {[]any{201}, []string{"7", "7"}, false},
+		"after its answer":  {[]any{io.EOF, 201}, []string{"7", "7", "7"}, false},
+		"a declined card":   {[]any{402}, []string{"7", "7"}, false},
+		"another body":      {[]any{io.EOF}, []string{"7", "8"}, false},
+		"a body over limit": {[]any{io.EOF}, []string{long, long}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			warnings, base := loopWarnings(t), &scriptedBase{answers: c.answers}
+			base := &scriptedBase{answers: c.answers}
 			transport := &Transport{Base: base, Attempts: 1}
 			for _, body := range c.bodies {
 				send(t.Context(), transport, "POST", strings.NewReader(body))
 				check.Equal(t, base.bodies[len(base.bodies)-1], body)
 			}
-			check.Equal(t, warnings(), c.warnings)
-			check.Equal(t, base.keys[0] != base.keys[len(base.keys)-1], true)
+			check.Equal(t, base.keys[0] == base.keys[len(base.keys)-1], c.isTaken)
 		})
 	}
 }
 
-func TestStreamsChildKeysAndForgottenRequestsAreNotLogged(t *testing.T) {
-	warnings, transport := loopWarnings(t), &Transport{Base: &scriptedBase{answers: []any{io.EOF}}, Attempts: 1}
-	for range 2 {
-		send(t.Context(), transport, "POST", io.MultiReader(strings.NewReader("7")))
-		send((&Execution{Attempt: Attempt{Key: "k"}}).attach(t.Context()), transport, "POST", http.NoBody)
+func TestAKeyIsTakenOverOnceByTheSameCallerAndNotForEver(t *testing.T) {
+	var u unanswered
+	begin := func(token string) *http.Request {
+		r := check.Must(http.NewRequest("POST", "http://bank.example/", strings.NewReader("7")))
+		r.Header = http.Header{keyHeader: {keys.New()}, "Authorization": {token}, "X-Request-Id": {keys.New()}}
+		return u.begin(r)
 	}
-	for i := range maxUnanswered + 2 {
-		send(t.Context(), transport, "POST", strings.NewReader(fmt.Sprint(i%(maxUnanswered+1))))
+	first := begin("ada")
+	isTaken := func(token string) bool { return begin(token).Header.Get(keyHeader) == first.Header.Get(keyHeader) }
+	outgoingCallOf(first).end(nil)
+	check.Equal(t, []bool{isTaken("bob"), isTaken("ada"), isTaken("ada")}, []bool{false, true, false})
+	outgoingCallOf(first).end(nil)
+	u.requests[0].since = time.Now().Add(-maxUnansweredAge - time.Second)
+	check.Equal(t, isTaken("ada"), false)
+	for i := range maxUnanswered + 1 {
+		outgoingCallOf(begin(fmt.Sprint(i))).end(nil)
 	}
-	check.Equal(t, []int{warnings(), len(transport.unanswered.requests)}, []int{0, maxUnanswered})
+	check.Equal(t, len(u.requests), maxUnanswered)
+}
+
+func TestASecondUnnamedCallIsSentOnlyAfterAFailure(t *testing.T) {
+	for name, c := range map[string]struct {
+		answers []any
+		sends   int
+	}{
+		"a success":            {[]any{201}, 1},
+		"a redirect to a page": {[]any{"303\nLocation: /done", 200}, 2},
+		"a moved success":      {[]any{"307\nLocation: /moved", 201}, 2},
+		"an error":             {[]any{io.EOF, 201}, 2},
+		"a refusal":            {[]any{400, 503, 201}, 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			base, ctx := &scriptedBase{answers: c.answers}, (&Execution{Attempt: Attempt{Key: "k"}}).attach(t.Context())
+			transport := &Transport{Base: base, Attempts: 1}
+			for range 4 {
+				send(ctx, transport, "POST", strings.NewReader("7"))
+			}
+			check.Equal(t, len(base.keys), c.sends)
+			for range 2 {
+				send(WithStep(ctx, "card"), transport, "POST", strings.NewReader("7"))
+			}
+			check.Equal(t, len(base.keys), c.sends+2)
+		})
+	}
+}
+
+func TestAnUnnamedCallBlocksAnotherWhileItRunsAndNotAfterItsBodyBroke(t *testing.T) {
+	e, r := &Execution{}, check.Must(http.NewRequest("POST", "http://bank.example/", nil))
+	first := check.Must(e.beginUnnamedCall(r))
+	_, err := e.beginUnnamedCall(r)
+	check.Equal(t, strings.Contains(err.Error(), "WithStep"), true)
+	response := &http.Response{StatusCode: 200, Body: io.NopCloser(iotest.ErrReader(io.ErrUnexpectedEOF))}
+	outgoingCallOf(first).end(response)
+	io.ReadAll(response.Body)
+	check.Must(e.beginUnnamedCall(r))
 }
 
 func TestTheTextOfAnErrorYieldsOnlyAKeyThatItShows(t *testing.T) {

@@ -2,11 +2,16 @@ package holdfast
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
+	"fmt"
+	"hash"
 	"io"
 	"net"
 	"net/http"
+	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // upload is a request body that can still break while the handler runs, because only its compared part was
@@ -15,6 +20,11 @@ type upload struct {
 	io.ReadCloser
 	caller  context.Context
 	failure atomic.Pointer[error]
+
+	mu     sync.Mutex
+	hash   hash.Hash // Of what was read. Nil if the request is only observed.
+	unread int64     // Of the declared length. A JSON decoder stops before it sees io.EOF.
+	sawEOF bool
 }
 
 // watchUpload replaces the body of r. It needs the caller's own context in r.
@@ -27,10 +37,67 @@ func watchUpload(r *http.Request) *upload {
 	return u
 }
 
+// hashUpload is watchUpload for a request whose retries are compared with all of it.
+func hashUpload(r *http.Request) *upload {
+	u := watchUpload(r)
+	u.hash, u.unread = sha256.New(), r.ContentLength
+	return u
+}
+
+// digest returns that of the whole body, or "" if the body was not read to its end.
+func (u *upload) digest() string {
+	if u == nil {
+		return ""
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if !u.sawEOF && u.unread != 0 {
+		return ""
+	}
+	return fmt.Sprintf("%x", u.hash.Sum(nil))
+}
+
+// compareUpload reads the whole body of a retry, and refuses it unless it has the digest of the first request.
+func (x *exchange) compareUpload(w http.ResponseWriter, r *http.Request, stored string) *Refusal {
+	var mu sync.Mutex
+	isOver := false
+	// The writer must not be used after the handler has returned.
+	end := func(then func()) {
+		mu.Lock()
+		defer mu.Unlock()
+		if !isOver {
+			isOver = true
+			then()
+		}
+	}
+	interrupt := func() { http.NewResponseController(w).SetReadDeadline(time.Unix(1, 0)) }
+	defer time.AfterFunc(x.WorkLimit, func() { end(interrupt) }).Stop()
+	defer end(func() {})
+	digest := sha256.New()
+	var err error
+	for deadline := time.Now().Add(x.WorkLimit); err == nil && time.Now().Before(deadline); {
+		_, err = io.CopyN(digest, r.Body, 32<<10)
+	}
+	switch {
+	case err != io.EOF:
+		return unreadable
+	case fmt.Sprintf("%x", digest.Sum(nil)) != stored:
+		return keyReused()
+	default:
+		return nil
+	}
+}
+
 func (u *upload) Read(p []byte) (int, error) {
 	n, err := u.ReadCloser.Read(p)
 	if err != nil && err != io.EOF && !errors.Is(err, http.ErrBodyReadAfterClose) {
 		u.failure.CompareAndSwap(nil, new(err))
+	}
+	if u.hash != nil {
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		u.hash.Write(p[:n])
+		u.unread, u.sawEOF = u.unread-int64(n), u.sawEOF || err == io.EOF
 	}
 	return n, err
 }

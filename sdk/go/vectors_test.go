@@ -81,9 +81,10 @@ func (v vector) envelope(name string) *pb.Envelope {
 
 func (v vector) rules() rules {
 	given, contract := v.object("rules"), proto.CloneOf(unknownContract)
-	if given["severity"] == "critical" {
-		contract.OnLapse = "hold"
+	if given["severity"] == "medium" || given["severity"] == "low" {
+		contract.OnLapse = "regrant"
 	}
+	contract.HoldByDefault = contract.OnLapse == "hold" && given["severity"] != "critical" && given["on_lapse"] == nil
 	contract.RetentionMs = 3_600_000 * map[any]uint64{"critical": 168, "high": 72, "medium": 24, "low": 1}[given["severity"]]
 	contract.OnLapse = cmp.Or(given.text("on_lapse"), contract.OnLapse)
 	if given["statuses"] != nil {
@@ -94,7 +95,7 @@ func (v vector) rules() rules {
 	}
 	return rules{Options{
 		Stage: Stage(given.text("stage")), Profile: Profile(given.text("profile") + v.text("profile")),
-		Locked: given["in_flight"] == "locked", Pages: v.text("pages"),
+		Locked: given["in_flight"] == "locked", Pages: v.text("pages"), Repeatable: given["repeatable"] == true,
 		OnFailure: map[any]Disposition{"release": Release, "lapse": Lapse}[given["on_failure"]],
 		Key:       map[any]KeySource{"signed": GitHubWebhook("s"), "unverified": UnverifiedWebhookBody("r", "/id")}[given["webhook"]],
 	}.withDefaults(), contract}
@@ -152,18 +153,19 @@ func TestKeyVectors(t *testing.T) {
 
 var senders = map[any]func(...string) KeySource{"stripe": StripeWebhook, "github": GitHubWebhook, "standard": StandardWebhook}
 
-func TestReceiverVectors(t *testing.T) {
-	each(t, "receivers", "marks", func(t *testing.T, v vector) {
-		source := senders[v["sender"]](as[[]string](v["secrets"])...)
-		check.Equal(t, hex.EncodeToString(markOf(v.text("host"), v.text("path"), source.secrets, v.text("key"))), v.text("mark"))
-	})
-	each(t, "receivers", "comparisons", func(t *testing.T, v vector) {
-		mark := func(name string) receiverMark { return check.Must(hex.DecodeString(v.text(name))) }
-		check.Equal(t, string(mark("mine").compare(mark("theirs"))), v.text("result"))
-	})
-	each(t, "receivers", "keys", func(t *testing.T, v vector) {
-		key := check.Must(receiverKey(v.text("scope"), v.text("key"), int(v.number("number"))))
-		check.Equal(t, []any{key, keys.Child(key, ownerStep)}, []any{v["scoped"], v["owner"]})
+func TestCallerVectors(t *testing.T) {
+	for member, kind := range map[string]headerKind{"secret": secretHeader, "identity": identityHeader, "neutral": neutralHeader} {
+		for _, name := range as[[]string](load("callers")[member]) {
+			check.Equal(t, []any{name, kindOf(name), kindOf(http.CanonicalHeaderKey(name))}, []any{name, kind, kind})
+		}
+	}
+	each(t, "callers", "cases", func(t *testing.T, v vector) {
+		header := v.header("headers")
+		digest := func(credentials string) string {
+			return hex.EncodeToString(callerDigest(v.text("key"), hostNameOf(header), credentials))
+		}
+		check.Equal(t, []any{credentialsOf(header) != "", digest(credentialsOf(header)), digest("")},
+			[]any{v["has_credentials"], v["caller"], v["of_webhook"]})
 	})
 }
 
@@ -231,23 +233,21 @@ func TestAdmissionVectors(t *testing.T) {
 	})
 }
 
-func TestStatusVectors(t *testing.T) {
-	checkStatuses(t, "statuses", "cases", "released")
-	checkStatuses(t, "endings", "statuses", "failed")
-}
-
-func checkStatuses(t *testing.T, file, member, failed string) {
-	names := map[Disposition]string{Store: "stored", Release: "released", lapseNow: failed, Lapse: "lapses"}
-	each(t, file, member, func(t *testing.T, v vector) {
-		r := v.rules()
+func TestEndingVectors(t *testing.T) {
+	names := map[Disposition]string{
+		Store: "stored", storeFailure: "stored_failure", storeForCaller: "refused", Release: "released", lapseNow: "failed", Lapse: "lapses",
+	}
+	each(t, "endings", "statuses", func(t *testing.T, v vector) {
+		r, a := v.rules(), answer{invitesRetry: v["retry_after"] == true, hasCredentials: v["credentials"] == true}
 		for _, name := range names {
 			for _, span := range as[[][2]int](v[name]) {
-				for status := span[0]; status <= span[1]; status++ {
-					check.Equal(t, []any{status, names[r.dispositionOfStatus(status)]}, []any{status, name})
+				for a.status = span[0]; a.status <= span[1]; a.status++ {
+					check.Equal(t, []any{a.status, names[r.dispositionOf(a)]}, []any{a.status, name})
 				}
 			}
 		}
 	})
+	check.Equal(t, statusOfCode[:], as[[]int](load("endings")["grpc_statuses"]))
 }
 
 func TestProblemVectors(t *testing.T) {
@@ -256,13 +256,14 @@ func TestProblemVectors(t *testing.T) {
 		after := uint32(with.number("retry_after_ms"))
 		limit := &pb.Limited{Limit: with.text("limit"), RetryAfterMs: after, Quota: as[*uint64](with["quota"]), WindowS: as[*uint64](with["window_s"])}
 		all := []*Refusal{
-			keyMissing(""), tenantMissing, unreadable, unsupported, notComparable(), overloaded, bodyConsumed,
+			keyMissing(""), tenantMissing, unreadable, handlerFailed(0), notComparable(), overloaded, bodyConsumed,
 			keyInvalid("%s", with.text("detail")), requestTimeout(duration(with.number("limit_ms"))),
 			storeUnavailable(with.text("detail"), duration(after)), storeRefused(with.text("detail")),
 			replayUnavailable(int(with.number("status")), with.text("reason"), with.text("sha256")),
 		}
 		for _, answer := range []*pb.ReserveResponse{
 			{Outcome: &pb.ReserveResponse_Mismatch{}},
+			{Outcome: &pb.ReserveResponse_OtherCaller{}},
 			{Outcome: &pb.ReserveResponse_Expired{}},
 			{Outcome: &pb.ReserveResponse_Limited{Limited: limit}},
 			{Outcome: &pb.ReserveResponse_InProgress{InProgress: &pb.InProgress{RetryAfterMs: after}}},

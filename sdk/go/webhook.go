@@ -18,6 +18,8 @@ const signatureToleranceSeconds = 300
 
 // StripeWebhook takes the id of a signed delivery as its key. Any other request that may change something is refused,
 // at every stage. A signature by any of the secrets counts, so that one can be rotated.
+//
+// It needs [Options.Endpoint], with a name that no other receiver of the tenant has.
 func StripeWebhook(secrets ...string) KeySource {
 	return webhook(secrets, BodyKey("stripe", "/id").read, func(header http.Header) claims {
 		line := single(header, "Stripe-Signature")
@@ -113,7 +115,7 @@ func webhook(secrets []string, read func(http.Header, []byte) foundKey, claimsOf
 		}
 		return nil
 	}
-	return KeySource{place: "the id of the delivery", needsBody: true, read: read, verify: verify, secrets: func() []string { return secrets }}
+	return KeySource{place: "the id of the delivery", needsBody: true, read: read, verify: verify}
 }
 
 func (c claims) isSignedBy(secret string, body []byte) bool {

@@ -16,7 +16,7 @@ import (
 type contextKey struct{}
 
 // Middleware protects the handlers that follow it. Mount it after recovery, compression and authentication, and before
-// middleware that renders c.Errors: an error that is answered outside of it counts as a failure, whatever its status.
+// middleware that renders c.Errors: an error that is answered outside of it counts as a 500, unless the handler sets a status.
 func Middleware(m *holdfast.Middleware) gin.HandlerFunc { return mounted{m}.handle }
 
 // Context returns the Gin context of a request, for the functions of [holdfast.Options]. It returns nil for a request
@@ -38,7 +38,7 @@ func (m mounted) handle(c *gin.Context) {
 
 // checkOrder warns if Gin's recovery hides panics from the middleware.
 func checkOrder(c *gin.Context) {
-	work, _ := running.Of(c)
+	work := running.Of(c)
 	if !work.Advice.TakeTurn("order at " + c.FullPath()) {
 		return
 	}
@@ -59,7 +59,7 @@ const (
 )
 
 // recorder is the writer of a protected request.
-type recorder interface{ ExpectErrorPage() }
+type recorder interface{ NoteError(status int) }
 
 // exchange is one request. request and outer are those that the middleware has found.
 type exchange struct {
@@ -88,12 +88,15 @@ func (x *exchange) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	x.ending = panicked
 	c.Next()
 	x.ending = answered
+	hasError := x.recorder != nil && len(c.Errors) > earlierErrors
+	if hasError {
+		x.recorder.NoteError(x.inner.status)
+	}
 	switch {
 	// After HandleContext, handlers write to Gin's own writer.
 	case x.inner == nil || x.inner.Written() || x.outer.Written():
-	case x.recorder != nil && len(c.Errors) > earlierErrors:
+	case hasError:
 		x.ending = unanswered
-		x.recorder.ExpectErrorPage()
 	// Without a status, the middleware tells an empty 200 from a handler that has given up.
 	case x.inner.hasStatus || x.inner.status != http.StatusOK:
 		w.WriteHeader(x.inner.status)

@@ -438,6 +438,7 @@ type Contract struct {
 	FingerprintHeaders []string               `protobuf:"bytes,13,rep,name=fingerprint_headers,json=fingerprintHeaders,proto3" json:"fingerprint_headers,omitempty"`
 	PathPrefixes       []string               `protobuf:"bytes,14,rep,name=path_prefixes,json=pathPrefixes,proto3" json:"path_prefixes,omitempty"`
 	ClientHeader       string                 `protobuf:"bytes,15,opt,name=client_header,json=clientHeader,proto3" json:"client_header,omitempty"`
+	HoldByDefault      bool                   `protobuf:"varint,16,opt,name=hold_by_default,json=holdByDefault,proto3" json:"hold_by_default,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -577,6 +578,13 @@ func (x *Contract) GetClientHeader() string {
 	return ""
 }
 
+func (x *Contract) GetHoldByDefault() bool {
+	if x != nil {
+		return x.HoldByDefault
+	}
+	return false
+}
+
 type Statuses struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Statuses      []uint32               `protobuf:"varint,1,rep,packed,name=statuses,proto3" json:"statuses,omitempty"`
@@ -660,7 +668,7 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\bposition\x18\x02 \x01(\tR\bposition\"H\n" +
 	"\x12GetContractRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
-	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\xed\x03\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"\x95\x04\n" +
 	"\bContract\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\rR\brevision\x12\x1a\n" +
@@ -677,7 +685,8 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\x0emax_body_bytes\x18\f \x01(\x04R\fmaxBodyBytes\x12/\n" +
 	"\x13fingerprint_headers\x18\r \x03(\tR\x12fingerprintHeaders\x12#\n" +
 	"\rpath_prefixes\x18\x0e \x03(\tR\fpathPrefixes\x12#\n" +
-	"\rclient_header\x18\x0f \x01(\tR\fclientHeader\"&\n" +
+	"\rclient_header\x18\x0f \x01(\tR\fclientHeader\x12&\n" +
+	"\x0fhold_by_default\x18\x10 \x01(\bR\rholdByDefault\"&\n" +
 	"\bStatuses\x12\x1a\n" +
 	"\bstatuses\x18\x01 \x03(\rR\bstatuses2\xe5\x01\n" +
 	"\aQueries\x12G\n" +

@@ -415,6 +415,9 @@ type ReserveRequest struct {
 	LeaseMs       *uint32                `protobuf:"varint,7,opt,name=lease_ms,json=leaseMs,proto3,oneof" json:"lease_ms,omitempty"`
 	WaitMs        *uint32                `protobuf:"varint,8,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
 	Seen          *uint64                `protobuf:"varint,9,opt,name=seen,proto3,oneof" json:"seen,omitempty"`
+	Caller        []byte                 `protobuf:"bytes,10,opt,name=caller,proto3" json:"caller,omitempty"`
+	Shared        bool                   `protobuf:"varint,11,opt,name=shared,proto3" json:"shared,omitempty"`
+	Repeatable    bool                   `protobuf:"varint,12,opt,name=repeatable,proto3" json:"repeatable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -512,6 +515,27 @@ func (x *ReserveRequest) GetSeen() uint64 {
 	return 0
 }
 
+func (x *ReserveRequest) GetCaller() []byte {
+	if x != nil {
+		return x.Caller
+	}
+	return nil
+}
+
+func (x *ReserveRequest) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *ReserveRequest) GetRepeatable() bool {
+	if x != nil {
+		return x.Repeatable
+	}
+	return false
+}
+
 type ReserveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Outcome:
@@ -525,6 +549,7 @@ type ReserveResponse struct {
 	//	*ReserveResponse_Superseded
 	//	*ReserveResponse_Expired
 	//	*ReserveResponse_Limited
+	//	*ReserveResponse_OtherCaller
 	Outcome       isReserveResponse_Outcome `protobuf_oneof:"outcome"`
 	Epoch         *Epoch                    `protobuf:"bytes,15,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -649,6 +674,15 @@ func (x *ReserveResponse) GetLimited() *Limited {
 	return nil
 }
 
+func (x *ReserveResponse) GetOtherCaller() *OtherCaller {
+	if x != nil {
+		if x, ok := x.Outcome.(*ReserveResponse_OtherCaller); ok {
+			return x.OtherCaller
+		}
+	}
+	return nil
+}
+
 func (x *ReserveResponse) GetEpoch() *Epoch {
 	if x != nil {
 		return x.Epoch
@@ -696,6 +730,10 @@ type ReserveResponse_Limited struct {
 	Limited *Limited `protobuf:"bytes,9,opt,name=limited,proto3,oneof"`
 }
 
+type ReserveResponse_OtherCaller struct {
+	OtherCaller *OtherCaller `protobuf:"bytes,10,opt,name=other_caller,json=otherCaller,proto3,oneof"`
+}
+
 func (*ReserveResponse_Granted) isReserveResponse_Outcome() {}
 
 func (*ReserveResponse_Replay) isReserveResponse_Outcome() {}
@@ -713,6 +751,8 @@ func (*ReserveResponse_Superseded) isReserveResponse_Outcome() {}
 func (*ReserveResponse_Expired) isReserveResponse_Outcome() {}
 
 func (*ReserveResponse_Limited) isReserveResponse_Outcome() {}
+
+func (*ReserveResponse_OtherCaller) isReserveResponse_Outcome() {}
 
 type Epoch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -801,6 +841,7 @@ type Granted struct {
 	PossibleDuplicate bool                   `protobuf:"varint,7,opt,name=possible_duplicate,json=possibleDuplicate,proto3" json:"possible_duplicate,omitempty"`
 	Repeated          bool                   `protobuf:"varint,8,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	LeaseMs           uint32                 `protobuf:"varint,9,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	Holds             bool                   `protobuf:"varint,10,opt,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -896,6 +937,13 @@ func (x *Granted) GetLeaseMs() uint32 {
 		return x.LeaseMs
 	}
 	return 0
+}
+
+func (x *Granted) GetHolds() bool {
+	if x != nil {
+		return x.Holds
+	}
+	return false
 }
 
 type FencingToken struct {
@@ -1106,6 +1154,42 @@ func (*Mismatch) Descriptor() ([]byte, []int) {
 	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{11}
 }
 
+type OtherCaller struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OtherCaller) Reset() {
+	*x = OtherCaller{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OtherCaller) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OtherCaller) ProtoMessage() {}
+
+func (x *OtherCaller) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OtherCaller.ProtoReflect.Descriptor instead.
+func (*OtherCaller) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{12}
+}
+
 type InProgress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RetryAfterMs  uint32                 `protobuf:"varint,1,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
@@ -1115,7 +1199,7 @@ type InProgress struct {
 
 func (x *InProgress) Reset() {
 	*x = InProgress{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1127,7 +1211,7 @@ func (x *InProgress) String() string {
 func (*InProgress) ProtoMessage() {}
 
 func (x *InProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1140,7 +1224,7 @@ func (x *InProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InProgress.ProtoReflect.Descriptor instead.
 func (*InProgress) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *InProgress) GetRetryAfterMs() uint32 {
@@ -1160,7 +1244,7 @@ type OutcomeUnknown struct {
 
 func (x *OutcomeUnknown) Reset() {
 	*x = OutcomeUnknown{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +1256,7 @@ func (x *OutcomeUnknown) String() string {
 func (*OutcomeUnknown) ProtoMessage() {}
 
 func (x *OutcomeUnknown) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1269,7 @@ func (x *OutcomeUnknown) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeUnknown.ProtoReflect.Descriptor instead.
 func (*OutcomeUnknown) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OutcomeUnknown) GetAttempt() uint32 {
@@ -1211,7 +1295,7 @@ type InDoubt struct {
 
 func (x *InDoubt) Reset() {
 	*x = InDoubt{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1223,7 +1307,7 @@ func (x *InDoubt) String() string {
 func (*InDoubt) ProtoMessage() {}
 
 func (x *InDoubt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,7 +1320,7 @@ func (x *InDoubt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InDoubt.ProtoReflect.Descriptor instead.
 func (*InDoubt) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *InDoubt) GetRetryAfterMs() uint32 {
@@ -1255,7 +1339,7 @@ type Superseded struct {
 
 func (x *Superseded) Reset() {
 	*x = Superseded{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1351,7 @@ func (x *Superseded) String() string {
 func (*Superseded) ProtoMessage() {}
 
 func (x *Superseded) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1364,7 @@ func (x *Superseded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Superseded.ProtoReflect.Descriptor instead.
 func (*Superseded) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Superseded) GetEpoch() uint64 {
@@ -1298,7 +1382,7 @@ type Expired struct {
 
 func (x *Expired) Reset() {
 	*x = Expired{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1310,7 +1394,7 @@ func (x *Expired) String() string {
 func (*Expired) ProtoMessage() {}
 
 func (x *Expired) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1323,7 +1407,7 @@ func (x *Expired) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expired.ProtoReflect.Descriptor instead.
 func (*Expired) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{17}
 }
 
 type Limited struct {
@@ -1338,7 +1422,7 @@ type Limited struct {
 
 func (x *Limited) Reset() {
 	*x = Limited{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1434,7 @@ func (x *Limited) String() string {
 func (*Limited) ProtoMessage() {}
 
 func (x *Limited) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1447,7 @@ func (x *Limited) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limited.ProtoReflect.Descriptor instead.
 func (*Limited) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Limited) GetLimit() string {
@@ -1403,7 +1487,7 @@ type StaleToken struct {
 
 func (x *StaleToken) Reset() {
 	*x = StaleToken{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1415,7 +1499,7 @@ func (x *StaleToken) String() string {
 func (*StaleToken) ProtoMessage() {}
 
 func (x *StaleToken) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1428,7 +1512,7 @@ func (x *StaleToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StaleToken.ProtoReflect.Descriptor instead.
 func (*StaleToken) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StaleToken) GetState() KeyState {
@@ -1451,7 +1535,7 @@ type CompleteRequest struct {
 
 func (x *CompleteRequest) Reset() {
 	*x = CompleteRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1547,7 @@ func (x *CompleteRequest) String() string {
 func (*CompleteRequest) ProtoMessage() {}
 
 func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1560,7 @@ func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CompleteRequest) GetTenant() string {
@@ -1527,7 +1611,7 @@ type CompleteResponse struct {
 
 func (x *CompleteResponse) Reset() {
 	*x = CompleteResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1539,7 +1623,7 @@ func (x *CompleteResponse) String() string {
 func (*CompleteResponse) ProtoMessage() {}
 
 func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1552,7 +1636,7 @@ func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteResponse.ProtoReflect.Descriptor instead.
 func (*CompleteResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CompleteResponse) GetOutcome() isCompleteResponse_Outcome {
@@ -1598,7 +1682,7 @@ type Completed struct {
 
 func (x *Completed) Reset() {
 	*x = Completed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1610,7 +1694,7 @@ func (x *Completed) String() string {
 func (*Completed) ProtoMessage() {}
 
 func (x *Completed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1623,7 +1707,7 @@ func (x *Completed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Completed.ProtoReflect.Descriptor instead.
 func (*Completed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Completed) GetRecorded() Recorded {
@@ -1645,13 +1729,15 @@ type ReleaseRequest struct {
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Token         string                 `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	Refusal       *Envelope              `protobuf:"bytes,4,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	Caller        []byte                 `protobuf:"bytes,5,opt,name=caller,proto3" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1663,7 +1749,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1676,7 +1762,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReleaseRequest) GetTenant() string {
@@ -1700,6 +1786,20 @@ func (x *ReleaseRequest) GetToken() string {
 	return ""
 }
 
+func (x *ReleaseRequest) GetRefusal() *Envelope {
+	if x != nil {
+		return x.Refusal
+	}
+	return nil
+}
+
+func (x *ReleaseRequest) GetCaller() []byte {
+	if x != nil {
+		return x.Caller
+	}
+	return nil
+}
+
 type ReleaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Outcome:
@@ -1714,7 +1814,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1726,7 +1826,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1739,7 +1839,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReleaseResponse) GetOutcome() isReleaseResponse_Outcome {
@@ -1798,7 +1898,7 @@ type Released struct {
 
 func (x *Released) Reset() {
 	*x = Released{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1810,7 +1910,7 @@ func (x *Released) String() string {
 func (*Released) ProtoMessage() {}
 
 func (x *Released) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1823,7 +1923,7 @@ func (x *Released) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Released.ProtoReflect.Descriptor instead.
 func (*Released) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{25}
 }
 
 type ExtendRequest struct {
@@ -1838,7 +1938,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +1950,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +1963,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ExtendRequest) GetTenant() string {
@@ -1908,7 +2008,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1920,7 +2020,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1933,7 +2033,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ExtendResponse) GetOutcome() isExtendResponse_Outcome {
@@ -1993,7 +2093,7 @@ type Extended struct {
 
 func (x *Extended) Reset() {
 	*x = Extended{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2105,7 @@ func (x *Extended) String() string {
 func (*Extended) ProtoMessage() {}
 
 func (x *Extended) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2118,7 @@ func (x *Extended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Extended.ProtoReflect.Descriptor instead.
 func (*Extended) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Extended) GetLeaseMs() uint32 {
@@ -2040,7 +2140,7 @@ type CheckpointRequest struct {
 
 func (x *CheckpointRequest) Reset() {
 	*x = CheckpointRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2052,7 +2152,7 @@ func (x *CheckpointRequest) String() string {
 func (*CheckpointRequest) ProtoMessage() {}
 
 func (x *CheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2065,7 +2165,7 @@ func (x *CheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointRequest.ProtoReflect.Descriptor instead.
 func (*CheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CheckpointRequest) GetTenant() string {
@@ -2110,7 +2210,7 @@ type CheckpointResponse struct {
 
 func (x *CheckpointResponse) Reset() {
 	*x = CheckpointResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2122,7 +2222,7 @@ func (x *CheckpointResponse) String() string {
 func (*CheckpointResponse) ProtoMessage() {}
 
 func (x *CheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2135,7 +2235,7 @@ func (x *CheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointResponse.ProtoReflect.Descriptor instead.
 func (*CheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CheckpointResponse) GetOutcome() isCheckpointResponse_Outcome {
@@ -2194,7 +2294,7 @@ type Checkpointed struct {
 
 func (x *Checkpointed) Reset() {
 	*x = Checkpointed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2206,7 +2306,7 @@ func (x *Checkpointed) String() string {
 func (*Checkpointed) ProtoMessage() {}
 
 func (x *Checkpointed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2219,7 +2319,7 @@ func (x *Checkpointed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Checkpointed.ProtoReflect.Descriptor instead.
 func (*Checkpointed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{31}
 }
 
 type LookupRequest struct {
@@ -2232,7 +2332,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2344,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2357,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LookupRequest) GetTenant() string {
@@ -2284,7 +2384,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2296,7 +2396,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2309,7 +2409,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LookupResponse) GetRecord() *Record {
@@ -2334,6 +2434,7 @@ type PeekResponse struct {
 	//	*PeekResponse_Mismatch
 	//	*PeekResponse_InUse
 	//	*PeekResponse_Unused
+	//	*PeekResponse_OtherCaller
 	Outcome       isPeekResponse_Outcome `protobuf_oneof:"outcome"`
 	Epoch         *Epoch                 `protobuf:"bytes,15,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2342,7 +2443,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2354,7 +2455,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2367,7 +2468,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PeekResponse) GetOutcome() isPeekResponse_Outcome {
@@ -2413,6 +2514,15 @@ func (x *PeekResponse) GetUnused() *Unused {
 	return nil
 }
 
+func (x *PeekResponse) GetOtherCaller() *OtherCaller {
+	if x != nil {
+		if x, ok := x.Outcome.(*PeekResponse_OtherCaller); ok {
+			return x.OtherCaller
+		}
+	}
+	return nil
+}
+
 func (x *PeekResponse) GetEpoch() *Epoch {
 	if x != nil {
 		return x.Epoch
@@ -2440,6 +2550,10 @@ type PeekResponse_Unused struct {
 	Unused *Unused `protobuf:"bytes,4,opt,name=unused,proto3,oneof"`
 }
 
+type PeekResponse_OtherCaller struct {
+	OtherCaller *OtherCaller `protobuf:"bytes,5,opt,name=other_caller,json=otherCaller,proto3,oneof"`
+}
+
 func (*PeekResponse_Replay) isPeekResponse_Outcome() {}
 
 func (*PeekResponse_Mismatch) isPeekResponse_Outcome() {}
@@ -2447,6 +2561,8 @@ func (*PeekResponse_Mismatch) isPeekResponse_Outcome() {}
 func (*PeekResponse_InUse) isPeekResponse_Outcome() {}
 
 func (*PeekResponse_Unused) isPeekResponse_Outcome() {}
+
+func (*PeekResponse_OtherCaller) isPeekResponse_Outcome() {}
 
 type InUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2456,7 +2572,7 @@ type InUse struct {
 
 func (x *InUse) Reset() {
 	*x = InUse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2584,7 @@ func (x *InUse) String() string {
 func (*InUse) ProtoMessage() {}
 
 func (x *InUse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2597,7 @@ func (x *InUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InUse.ProtoReflect.Descriptor instead.
 func (*InUse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
 }
 
 type Unused struct {
@@ -2495,7 +2611,7 @@ type Unused struct {
 
 func (x *Unused) Reset() {
 	*x = Unused{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2623,7 @@ func (x *Unused) String() string {
 func (*Unused) ProtoMessage() {}
 
 func (x *Unused) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2636,7 @@ func (x *Unused) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unused.ProtoReflect.Descriptor instead.
 func (*Unused) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Unused) GetConfirmed() bool {
@@ -2566,7 +2682,7 @@ type Record struct {
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +2694,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +2707,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Record) GetState() KeyState {
@@ -2704,7 +2820,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2716,7 +2832,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2729,7 +2845,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Event) GetAtUnixMs() uint64 {
@@ -2774,7 +2890,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2786,7 +2902,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2799,7 +2915,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ClaimRequest) GetTenant() string {
@@ -2859,7 +2975,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +2987,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +3000,7 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ClaimResponse) GetOutcome() isClaimResponse_Outcome {
@@ -2962,7 +3078,7 @@ type Claimed struct {
 
 func (x *Claimed) Reset() {
 	*x = Claimed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2974,7 +3090,7 @@ func (x *Claimed) String() string {
 func (*Claimed) ProtoMessage() {}
 
 func (x *Claimed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3103,7 @@ func (x *Claimed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claimed.ProtoReflect.Descriptor instead.
 func (*Claimed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Claimed) GetGrant() *Granted {
@@ -3027,7 +3143,7 @@ type NotClaimable struct {
 
 func (x *NotClaimable) Reset() {
 	*x = NotClaimable{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3039,7 +3155,7 @@ func (x *NotClaimable) String() string {
 func (*NotClaimable) ProtoMessage() {}
 
 func (x *NotClaimable) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3052,7 +3168,7 @@ func (x *NotClaimable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotClaimable.ProtoReflect.Descriptor instead.
 func (*NotClaimable) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *NotClaimable) GetState() KeyState {
@@ -3080,7 +3196,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3092,7 +3208,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3105,7 +3221,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ResolveRequest) GetTenant() string {
@@ -3192,7 +3308,7 @@ type NotExecuted struct {
 
 func (x *NotExecuted) Reset() {
 	*x = NotExecuted{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3204,7 +3320,7 @@ func (x *NotExecuted) String() string {
 func (*NotExecuted) ProtoMessage() {}
 
 func (x *NotExecuted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3217,7 +3333,7 @@ func (x *NotExecuted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotExecuted.ProtoReflect.Descriptor instead.
 func (*NotExecuted) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
 }
 
 type ResolveResponse struct {
@@ -3234,7 +3350,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3246,7 +3362,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3259,7 +3375,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ResolveResponse) GetOutcome() isResolveResponse_Outcome {
@@ -3319,7 +3435,7 @@ type Resolved struct {
 
 func (x *Resolved) Reset() {
 	*x = Resolved{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3331,7 +3447,7 @@ func (x *Resolved) String() string {
 func (*Resolved) ProtoMessage() {}
 
 func (x *Resolved) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3344,7 +3460,7 @@ func (x *Resolved) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolved.ProtoReflect.Descriptor instead.
 func (*Resolved) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Resolved) GetState() KeyState {
@@ -3362,7 +3478,7 @@ type EpochsRequest struct {
 
 func (x *EpochsRequest) Reset() {
 	*x = EpochsRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3374,7 +3490,7 @@ func (x *EpochsRequest) String() string {
 func (*EpochsRequest) ProtoMessage() {}
 
 func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3387,7 +3503,7 @@ func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsRequest.ProtoReflect.Descriptor instead.
 func (*EpochsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
 }
 
 type EpochsResponse struct {
@@ -3400,7 +3516,7 @@ type EpochsResponse struct {
 
 func (x *EpochsResponse) Reset() {
 	*x = EpochsResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3412,7 +3528,7 @@ func (x *EpochsResponse) String() string {
 func (*EpochsResponse) ProtoMessage() {}
 
 func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3425,7 +3541,7 @@ func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsResponse.ProtoReflect.Descriptor instead.
 func (*EpochsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EpochsResponse) GetPartitions() uint32 {
@@ -3451,7 +3567,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3463,7 +3579,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3476,7 +3592,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SessionRequest) GetCalls() []*SessionCall {
@@ -3509,7 +3625,7 @@ type SessionCall struct {
 
 func (x *SessionCall) Reset() {
 	*x = SessionCall{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3521,7 +3637,7 @@ func (x *SessionCall) String() string {
 func (*SessionCall) ProtoMessage() {}
 
 func (x *SessionCall) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3534,7 +3650,7 @@ func (x *SessionCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionCall.ProtoReflect.Descriptor instead.
 func (*SessionCall) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SessionCall) GetId() uint64 {
@@ -3714,7 +3830,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3726,7 +3842,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3739,7 +3855,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SessionResponse) GetAnswers() []*SessionAnswer {
@@ -3778,7 +3894,7 @@ type SessionAnswer struct {
 
 func (x *SessionAnswer) Reset() {
 	*x = SessionAnswer{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3790,7 +3906,7 @@ func (x *SessionAnswer) String() string {
 func (*SessionAnswer) ProtoMessage() {}
 
 func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3803,7 +3919,7 @@ func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionAnswer.ProtoReflect.Descriptor instead.
 func (*SessionAnswer) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SessionAnswer) GetId() uint64 {
@@ -3988,7 +4104,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4000,7 +4116,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4013,7 +4129,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Failure) GetCode() string {
@@ -4066,7 +4182,7 @@ type TopologyRequest struct {
 
 func (x *TopologyRequest) Reset() {
 	*x = TopologyRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4078,7 +4194,7 @@ func (x *TopologyRequest) String() string {
 func (*TopologyRequest) ProtoMessage() {}
 
 func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4091,7 +4207,7 @@ func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyRequest.ProtoReflect.Descriptor instead.
 func (*TopologyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
 }
 
 type TopologyResponse struct {
@@ -4107,7 +4223,7 @@ type TopologyResponse struct {
 
 func (x *TopologyResponse) Reset() {
 	*x = TopologyResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4119,7 +4235,7 @@ func (x *TopologyResponse) String() string {
 func (*TopologyResponse) ProtoMessage() {}
 
 func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4132,7 +4248,7 @@ func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyResponse.ProtoReflect.Descriptor instead.
 func (*TopologyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TopologyResponse) GetPartitions() uint32 {
@@ -4180,7 +4296,7 @@ type TopologyNode struct {
 
 func (x *TopologyNode) Reset() {
 	*x = TopologyNode{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4192,7 +4308,7 @@ func (x *TopologyNode) String() string {
 func (*TopologyNode) ProtoMessage() {}
 
 func (x *TopologyNode) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4205,7 +4321,7 @@ func (x *TopologyNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyNode.ProtoReflect.Descriptor instead.
 func (*TopologyNode) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TopologyNode) GetNodeId() uint64 {
@@ -4243,7 +4359,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12-\n" +
 	"\aheaders\x18\x03 \x03(\v2\x13.holdfast.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\fR\x04body\x12\x18\n" +
-	"\apartial\x18\x05 \x01(\bR\apartial\"\xc8\x02\n" +
+	"\apartial\x18\x05 \x01(\bR\apartial\"\x98\x03\n" +
 	"\x0eReserveRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
@@ -4253,11 +4369,17 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x0eclient_version\x18\x06 \x01(\tR\rclientVersion\x12\x1e\n" +
 	"\blease_ms\x18\a \x01(\rH\x00R\aleaseMs\x88\x01\x01\x12\x1c\n" +
 	"\await_ms\x18\b \x01(\rH\x01R\x06waitMs\x88\x01\x01\x12\x17\n" +
-	"\x04seen\x18\t \x01(\x04H\x02R\x04seen\x88\x01\x01B\v\n" +
+	"\x04seen\x18\t \x01(\x04H\x02R\x04seen\x88\x01\x01\x12\x16\n" +
+	"\x06caller\x18\n" +
+	" \x01(\fR\x06caller\x12\x16\n" +
+	"\x06shared\x18\v \x01(\bR\x06shared\x12\x1e\n" +
+	"\n" +
+	"repeatable\x18\f \x01(\bR\n" +
+	"repeatableB\v\n" +
 	"\t_lease_msB\n" +
 	"\n" +
 	"\b_wait_msB\a\n" +
-	"\x05_seen\"\xb2\x04\n" +
+	"\x05_seen\"\xf1\x04\n" +
 	"\x0fReserveResponse\x120\n" +
 	"\agranted\x18\x01 \x01(\v2\x14.holdfast.v1.GrantedH\x00R\agranted\x12-\n" +
 	"\x06replay\x18\x02 \x01(\v2\x13.holdfast.v1.ReplayH\x00R\x06replay\x123\n" +
@@ -4270,7 +4392,9 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"superseded\x18\a \x01(\v2\x17.holdfast.v1.SupersededH\x00R\n" +
 	"superseded\x120\n" +
 	"\aexpired\x18\b \x01(\v2\x14.holdfast.v1.ExpiredH\x00R\aexpired\x120\n" +
-	"\alimited\x18\t \x01(\v2\x14.holdfast.v1.LimitedH\x00R\alimited\x12(\n" +
+	"\alimited\x18\t \x01(\v2\x14.holdfast.v1.LimitedH\x00R\alimited\x12=\n" +
+	"\fother_caller\x18\n" +
+	" \x01(\v2\x18.holdfast.v1.OtherCallerH\x00R\votherCaller\x12(\n" +
 	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epochB\t\n" +
 	"\aoutcome\"\x83\x01\n" +
 	"\x05Epoch\x12\x12\n" +
@@ -4278,7 +4402,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x14\n" +
 	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\x12\x1a\n" +
 	"\bposition\x18\x04 \x01(\x04R\bposition\x12\x16\n" +
-	"\x06leader\x18\x05 \x01(\x04R\x06leader\"\xe3\x02\n" +
+	"\x06leader\x18\x05 \x01(\x04R\x06leader\"\xf9\x02\n" +
 	"\aGranted\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x123\n" +
 	"\afencing\x18\x02 \x01(\v2\x19.holdfast.v1.FencingTokenR\afencing\x12&\n" +
@@ -4290,7 +4414,9 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"checkpoint\x12-\n" +
 	"\x12possible_duplicate\x18\a \x01(\bR\x11possibleDuplicate\x12\x1a\n" +
 	"\brepeated\x18\b \x01(\bR\brepeated\x12\x19\n" +
-	"\blease_ms\x18\t \x01(\rR\aleaseMs\"@\n" +
+	"\blease_ms\x18\t \x01(\rR\aleaseMs\x12\x14\n" +
+	"\x05holds\x18\n" +
+	" \x01(\bR\x05holds\"@\n" +
 	"\fFencingToken\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\"8\n" +
@@ -4303,7 +4429,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x12expires_at_unix_ms\x18\x03 \x01(\x04R\x0fexpiresAtUnixMs\x123\n" +
 	"\afencing\x18\x04 \x01(\v2\x19.holdfast.v1.FencingTokenR\afencing\"\n" +
 	"\n" +
-	"\bMismatch\"2\n" +
+	"\bMismatch\"\r\n" +
+	"\vOtherCaller\"2\n" +
 	"\n" +
 	"InProgress\x12$\n" +
 	"\x0eretry_after_ms\x18\x01 \x01(\rR\fretryAfterMs\"g\n" +
@@ -4341,11 +4468,13 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\aoutcome\"k\n" +
 	"\tCompleted\x121\n" +
 	"\brecorded\x18\x01 \x01(\x0e2\x15.holdfast.v1.RecordedR\brecorded\x12+\n" +
-	"\x12expires_at_unix_ms\x18\x02 \x01(\x04R\x0fexpiresAtUnixMs\"P\n" +
+	"\x12expires_at_unix_ms\x18\x02 \x01(\x04R\x0fexpiresAtUnixMs\"\x99\x01\n" +
 	"\x0eReleaseRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\tR\x05token\"\xb7\x01\n" +
+	"\x05token\x18\x03 \x01(\tR\x05token\x12/\n" +
+	"\arefusal\x18\x04 \x01(\v2\x15.holdfast.v1.EnvelopeR\arefusal\x12\x16\n" +
+	"\x06caller\x18\x05 \x01(\fR\x06caller\"\xb7\x01\n" +
 	"\x0fReleaseResponse\x123\n" +
 	"\breleased\x18\x01 \x01(\v2\x15.holdfast.v1.ReleasedH\x00R\breleased\x12:\n" +
 	"\vstale_token\x18\x02 \x01(\v2\x17.holdfast.v1.StaleTokenH\x00R\n" +
@@ -4386,12 +4515,13 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\"g\n" +
 	"\x0eLookupResponse\x12+\n" +
 	"\x06record\x18\x01 \x01(\v2\x13.holdfast.v1.RecordR\x06record\x12(\n" +
-	"\x05epoch\x18\x02 \x01(\v2\x12.holdfast.v1.EpochR\x05epoch\"\x83\x02\n" +
+	"\x05epoch\x18\x02 \x01(\v2\x12.holdfast.v1.EpochR\x05epoch\"\xc2\x02\n" +
 	"\fPeekResponse\x12-\n" +
 	"\x06replay\x18\x01 \x01(\v2\x13.holdfast.v1.ReplayH\x00R\x06replay\x123\n" +
 	"\bmismatch\x18\x02 \x01(\v2\x15.holdfast.v1.MismatchH\x00R\bmismatch\x12+\n" +
 	"\x06in_use\x18\x03 \x01(\v2\x12.holdfast.v1.InUseH\x00R\x05inUse\x12-\n" +
-	"\x06unused\x18\x04 \x01(\v2\x13.holdfast.v1.UnusedH\x00R\x06unused\x12(\n" +
+	"\x06unused\x18\x04 \x01(\v2\x13.holdfast.v1.UnusedH\x00R\x06unused\x12=\n" +
+	"\fother_caller\x18\x05 \x01(\v2\x18.holdfast.v1.OtherCallerH\x00R\votherCaller\x12(\n" +
 	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epochB\t\n" +
 	"\aoutcome\"\a\n" +
 	"\x05InUse\"\\\n" +
@@ -4569,7 +4699,7 @@ func file_holdfast_v1_reservations_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_v1_reservations_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_holdfast_v1_reservations_proto_goTypes = []any{
 	(Recorded)(0),              // 0: holdfast.v1.Recorded
 	(KeyState)(0),              // 1: holdfast.v1.KeyState
@@ -4585,50 +4715,51 @@ var file_holdfast_v1_reservations_proto_goTypes = []any{
 	(*CheckpointData)(nil),     // 11: holdfast.v1.CheckpointData
 	(*Replay)(nil),             // 12: holdfast.v1.Replay
 	(*Mismatch)(nil),           // 13: holdfast.v1.Mismatch
-	(*InProgress)(nil),         // 14: holdfast.v1.InProgress
-	(*OutcomeUnknown)(nil),     // 15: holdfast.v1.OutcomeUnknown
-	(*InDoubt)(nil),            // 16: holdfast.v1.InDoubt
-	(*Superseded)(nil),         // 17: holdfast.v1.Superseded
-	(*Expired)(nil),            // 18: holdfast.v1.Expired
-	(*Limited)(nil),            // 19: holdfast.v1.Limited
-	(*StaleToken)(nil),         // 20: holdfast.v1.StaleToken
-	(*CompleteRequest)(nil),    // 21: holdfast.v1.CompleteRequest
-	(*CompleteResponse)(nil),   // 22: holdfast.v1.CompleteResponse
-	(*Completed)(nil),          // 23: holdfast.v1.Completed
-	(*ReleaseRequest)(nil),     // 24: holdfast.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),    // 25: holdfast.v1.ReleaseResponse
-	(*Released)(nil),           // 26: holdfast.v1.Released
-	(*ExtendRequest)(nil),      // 27: holdfast.v1.ExtendRequest
-	(*ExtendResponse)(nil),     // 28: holdfast.v1.ExtendResponse
-	(*Extended)(nil),           // 29: holdfast.v1.Extended
-	(*CheckpointRequest)(nil),  // 30: holdfast.v1.CheckpointRequest
-	(*CheckpointResponse)(nil), // 31: holdfast.v1.CheckpointResponse
-	(*Checkpointed)(nil),       // 32: holdfast.v1.Checkpointed
-	(*LookupRequest)(nil),      // 33: holdfast.v1.LookupRequest
-	(*LookupResponse)(nil),     // 34: holdfast.v1.LookupResponse
-	(*PeekResponse)(nil),       // 35: holdfast.v1.PeekResponse
-	(*InUse)(nil),              // 36: holdfast.v1.InUse
-	(*Unused)(nil),             // 37: holdfast.v1.Unused
-	(*Record)(nil),             // 38: holdfast.v1.Record
-	(*Event)(nil),              // 39: holdfast.v1.Event
-	(*ClaimRequest)(nil),       // 40: holdfast.v1.ClaimRequest
-	(*ClaimResponse)(nil),      // 41: holdfast.v1.ClaimResponse
-	(*Claimed)(nil),            // 42: holdfast.v1.Claimed
-	(*NotClaimable)(nil),       // 43: holdfast.v1.NotClaimable
-	(*ResolveRequest)(nil),     // 44: holdfast.v1.ResolveRequest
-	(*NotExecuted)(nil),        // 45: holdfast.v1.NotExecuted
-	(*ResolveResponse)(nil),    // 46: holdfast.v1.ResolveResponse
-	(*Resolved)(nil),           // 47: holdfast.v1.Resolved
-	(*EpochsRequest)(nil),      // 48: holdfast.v1.EpochsRequest
-	(*EpochsResponse)(nil),     // 49: holdfast.v1.EpochsResponse
-	(*SessionRequest)(nil),     // 50: holdfast.v1.SessionRequest
-	(*SessionCall)(nil),        // 51: holdfast.v1.SessionCall
-	(*SessionResponse)(nil),    // 52: holdfast.v1.SessionResponse
-	(*SessionAnswer)(nil),      // 53: holdfast.v1.SessionAnswer
-	(*Failure)(nil),            // 54: holdfast.v1.Failure
-	(*TopologyRequest)(nil),    // 55: holdfast.v1.TopologyRequest
-	(*TopologyResponse)(nil),   // 56: holdfast.v1.TopologyResponse
-	(*TopologyNode)(nil),       // 57: holdfast.v1.TopologyNode
+	(*OtherCaller)(nil),        // 14: holdfast.v1.OtherCaller
+	(*InProgress)(nil),         // 15: holdfast.v1.InProgress
+	(*OutcomeUnknown)(nil),     // 16: holdfast.v1.OutcomeUnknown
+	(*InDoubt)(nil),            // 17: holdfast.v1.InDoubt
+	(*Superseded)(nil),         // 18: holdfast.v1.Superseded
+	(*Expired)(nil),            // 19: holdfast.v1.Expired
+	(*Limited)(nil),            // 20: holdfast.v1.Limited
+	(*StaleToken)(nil),         // 21: holdfast.v1.StaleToken
+	(*CompleteRequest)(nil),    // 22: holdfast.v1.CompleteRequest
+	(*CompleteResponse)(nil),   // 23: holdfast.v1.CompleteResponse
+	(*Completed)(nil),          // 24: holdfast.v1.Completed
+	(*ReleaseRequest)(nil),     // 25: holdfast.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),    // 26: holdfast.v1.ReleaseResponse
+	(*Released)(nil),           // 27: holdfast.v1.Released
+	(*ExtendRequest)(nil),      // 28: holdfast.v1.ExtendRequest
+	(*ExtendResponse)(nil),     // 29: holdfast.v1.ExtendResponse
+	(*Extended)(nil),           // 30: holdfast.v1.Extended
+	(*CheckpointRequest)(nil),  // 31: holdfast.v1.CheckpointRequest
+	(*CheckpointResponse)(nil), // 32: holdfast.v1.CheckpointResponse
+	(*Checkpointed)(nil),       // 33: holdfast.v1.Checkpointed
+	(*LookupRequest)(nil),      // 34: holdfast.v1.LookupRequest
+	(*LookupResponse)(nil),     // 35: holdfast.v1.LookupResponse
+	(*PeekResponse)(nil),       // 36: holdfast.v1.PeekResponse
+	(*InUse)(nil),              // 37: holdfast.v1.InUse
+	(*Unused)(nil),             // 38: holdfast.v1.Unused
+	(*Record)(nil),             // 39: holdfast.v1.Record
+	(*Event)(nil),              // 40: holdfast.v1.Event
+	(*ClaimRequest)(nil),       // 41: holdfast.v1.ClaimRequest
+	(*ClaimResponse)(nil),      // 42: holdfast.v1.ClaimResponse
+	(*Claimed)(nil),            // 43: holdfast.v1.Claimed
+	(*NotClaimable)(nil),       // 44: holdfast.v1.NotClaimable
+	(*ResolveRequest)(nil),     // 45: holdfast.v1.ResolveRequest
+	(*NotExecuted)(nil),        // 46: holdfast.v1.NotExecuted
+	(*ResolveResponse)(nil),    // 47: holdfast.v1.ResolveResponse
+	(*Resolved)(nil),           // 48: holdfast.v1.Resolved
+	(*EpochsRequest)(nil),      // 49: holdfast.v1.EpochsRequest
+	(*EpochsResponse)(nil),     // 50: holdfast.v1.EpochsResponse
+	(*SessionRequest)(nil),     // 51: holdfast.v1.SessionRequest
+	(*SessionCall)(nil),        // 52: holdfast.v1.SessionCall
+	(*SessionResponse)(nil),    // 53: holdfast.v1.SessionResponse
+	(*SessionAnswer)(nil),      // 54: holdfast.v1.SessionAnswer
+	(*Failure)(nil),            // 55: holdfast.v1.Failure
+	(*TopologyRequest)(nil),    // 56: holdfast.v1.TopologyRequest
+	(*TopologyResponse)(nil),   // 57: holdfast.v1.TopologyResponse
+	(*TopologyNode)(nil),       // 58: holdfast.v1.TopologyNode
 }
 var file_holdfast_v1_reservations_proto_depIdxs = []int32{
 	3,  // 0: holdfast.v1.Envelope.headers:type_name -> holdfast.v1.Header
@@ -4638,111 +4769,114 @@ var file_holdfast_v1_reservations_proto_depIdxs = []int32{
 	9,  // 4: holdfast.v1.ReserveResponse.granted:type_name -> holdfast.v1.Granted
 	12, // 5: holdfast.v1.ReserveResponse.replay:type_name -> holdfast.v1.Replay
 	13, // 6: holdfast.v1.ReserveResponse.mismatch:type_name -> holdfast.v1.Mismatch
-	14, // 7: holdfast.v1.ReserveResponse.in_progress:type_name -> holdfast.v1.InProgress
-	15, // 8: holdfast.v1.ReserveResponse.outcome_unknown:type_name -> holdfast.v1.OutcomeUnknown
-	16, // 9: holdfast.v1.ReserveResponse.in_doubt:type_name -> holdfast.v1.InDoubt
-	17, // 10: holdfast.v1.ReserveResponse.superseded:type_name -> holdfast.v1.Superseded
-	18, // 11: holdfast.v1.ReserveResponse.expired:type_name -> holdfast.v1.Expired
-	19, // 12: holdfast.v1.ReserveResponse.limited:type_name -> holdfast.v1.Limited
-	8,  // 13: holdfast.v1.ReserveResponse.epoch:type_name -> holdfast.v1.Epoch
-	10, // 14: holdfast.v1.Granted.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 15: holdfast.v1.Granted.checkpoint:type_name -> holdfast.v1.CheckpointData
-	2,  // 16: holdfast.v1.Replay.envelope:type_name -> holdfast.v1.Envelope
-	10, // 17: holdfast.v1.Replay.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 18: holdfast.v1.OutcomeUnknown.checkpoint:type_name -> holdfast.v1.CheckpointData
-	1,  // 19: holdfast.v1.StaleToken.state:type_name -> holdfast.v1.KeyState
-	2,  // 20: holdfast.v1.CompleteRequest.envelope:type_name -> holdfast.v1.Envelope
-	23, // 21: holdfast.v1.CompleteResponse.completed:type_name -> holdfast.v1.Completed
-	8,  // 22: holdfast.v1.CompleteResponse.epoch:type_name -> holdfast.v1.Epoch
-	0,  // 23: holdfast.v1.Completed.recorded:type_name -> holdfast.v1.Recorded
-	26, // 24: holdfast.v1.ReleaseResponse.released:type_name -> holdfast.v1.Released
-	20, // 25: holdfast.v1.ReleaseResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 26: holdfast.v1.ReleaseResponse.epoch:type_name -> holdfast.v1.Epoch
-	29, // 27: holdfast.v1.ExtendResponse.extended:type_name -> holdfast.v1.Extended
-	20, // 28: holdfast.v1.ExtendResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 29: holdfast.v1.ExtendResponse.epoch:type_name -> holdfast.v1.Epoch
-	11, // 30: holdfast.v1.CheckpointRequest.checkpoint:type_name -> holdfast.v1.CheckpointData
-	32, // 31: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
-	20, // 32: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 33: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
-	38, // 34: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
-	8,  // 35: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
-	12, // 36: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
-	13, // 37: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
-	36, // 38: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
-	37, // 39: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
-	8,  // 40: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,  // 41: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
-	10, // 42: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 43: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
-	2,  // 44: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
-	39, // 45: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
-	10, // 46: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
-	42, // 47: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
-	43, // 48: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
-	19, // 49: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
-	8,  // 50: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
-	9,  // 51: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
-	1,  // 52: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
-	10, // 53: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
-	2,  // 54: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
-	45, // 55: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
-	47, // 56: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
-	20, // 57: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 58: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,  // 59: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
-	8,  // 60: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
-	51, // 61: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
-	6,  // 62: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
-	21, // 63: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
-	24, // 64: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
-	27, // 65: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
-	30, // 66: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
-	33, // 67: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
-	40, // 68: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
-	44, // 69: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
-	6,  // 70: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
-	53, // 71: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
-	7,  // 72: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
-	22, // 73: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
-	25, // 74: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
-	28, // 75: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
-	31, // 76: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
-	34, // 77: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
-	41, // 78: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
-	46, // 79: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
-	35, // 80: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
-	54, // 81: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
-	57, // 82: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
-	6,  // 83: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
-	21, // 84: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
-	24, // 85: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
-	27, // 86: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
-	30, // 87: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
-	33, // 88: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
-	6,  // 89: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
-	40, // 90: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
-	44, // 91: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
-	48, // 92: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
-	50, // 93: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
-	55, // 94: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
-	7,  // 95: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
-	22, // 96: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
-	25, // 97: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
-	28, // 98: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
-	31, // 99: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
-	34, // 100: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
-	35, // 101: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
-	41, // 102: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
-	46, // 103: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
-	49, // 104: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
-	52, // 105: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
-	56, // 106: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
-	95, // [95:107] is the sub-list for method output_type
-	83, // [83:95] is the sub-list for method input_type
-	83, // [83:83] is the sub-list for extension type_name
-	83, // [83:83] is the sub-list for extension extendee
-	0,  // [0:83] is the sub-list for field type_name
+	15, // 7: holdfast.v1.ReserveResponse.in_progress:type_name -> holdfast.v1.InProgress
+	16, // 8: holdfast.v1.ReserveResponse.outcome_unknown:type_name -> holdfast.v1.OutcomeUnknown
+	17, // 9: holdfast.v1.ReserveResponse.in_doubt:type_name -> holdfast.v1.InDoubt
+	18, // 10: holdfast.v1.ReserveResponse.superseded:type_name -> holdfast.v1.Superseded
+	19, // 11: holdfast.v1.ReserveResponse.expired:type_name -> holdfast.v1.Expired
+	20, // 12: holdfast.v1.ReserveResponse.limited:type_name -> holdfast.v1.Limited
+	14, // 13: holdfast.v1.ReserveResponse.other_caller:type_name -> holdfast.v1.OtherCaller
+	8,  // 14: holdfast.v1.ReserveResponse.epoch:type_name -> holdfast.v1.Epoch
+	10, // 15: holdfast.v1.Granted.fencing:type_name -> holdfast.v1.FencingToken
+	11, // 16: holdfast.v1.Granted.checkpoint:type_name -> holdfast.v1.CheckpointData
+	2,  // 17: holdfast.v1.Replay.envelope:type_name -> holdfast.v1.Envelope
+	10, // 18: holdfast.v1.Replay.fencing:type_name -> holdfast.v1.FencingToken
+	11, // 19: holdfast.v1.OutcomeUnknown.checkpoint:type_name -> holdfast.v1.CheckpointData
+	1,  // 20: holdfast.v1.StaleToken.state:type_name -> holdfast.v1.KeyState
+	2,  // 21: holdfast.v1.CompleteRequest.envelope:type_name -> holdfast.v1.Envelope
+	24, // 22: holdfast.v1.CompleteResponse.completed:type_name -> holdfast.v1.Completed
+	8,  // 23: holdfast.v1.CompleteResponse.epoch:type_name -> holdfast.v1.Epoch
+	0,  // 24: holdfast.v1.Completed.recorded:type_name -> holdfast.v1.Recorded
+	2,  // 25: holdfast.v1.ReleaseRequest.refusal:type_name -> holdfast.v1.Envelope
+	27, // 26: holdfast.v1.ReleaseResponse.released:type_name -> holdfast.v1.Released
+	21, // 27: holdfast.v1.ReleaseResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	8,  // 28: holdfast.v1.ReleaseResponse.epoch:type_name -> holdfast.v1.Epoch
+	30, // 29: holdfast.v1.ExtendResponse.extended:type_name -> holdfast.v1.Extended
+	21, // 30: holdfast.v1.ExtendResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	8,  // 31: holdfast.v1.ExtendResponse.epoch:type_name -> holdfast.v1.Epoch
+	11, // 32: holdfast.v1.CheckpointRequest.checkpoint:type_name -> holdfast.v1.CheckpointData
+	33, // 33: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
+	21, // 34: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	8,  // 35: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
+	39, // 36: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
+	8,  // 37: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
+	12, // 38: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
+	13, // 39: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
+	37, // 40: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
+	38, // 41: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
+	14, // 42: holdfast.v1.PeekResponse.other_caller:type_name -> holdfast.v1.OtherCaller
+	8,  // 43: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
+	1,  // 44: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
+	10, // 45: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
+	11, // 46: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
+	2,  // 47: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
+	40, // 48: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
+	10, // 49: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
+	43, // 50: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
+	44, // 51: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
+	20, // 52: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
+	8,  // 53: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
+	9,  // 54: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
+	1,  // 55: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
+	10, // 56: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
+	2,  // 57: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
+	46, // 58: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
+	48, // 59: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
+	21, // 60: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	8,  // 61: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
+	1,  // 62: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
+	8,  // 63: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
+	52, // 64: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
+	6,  // 65: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
+	22, // 66: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
+	25, // 67: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
+	28, // 68: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
+	31, // 69: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
+	34, // 70: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
+	41, // 71: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
+	45, // 72: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
+	6,  // 73: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
+	54, // 74: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
+	7,  // 75: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
+	23, // 76: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
+	26, // 77: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
+	29, // 78: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
+	32, // 79: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
+	35, // 80: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
+	42, // 81: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
+	47, // 82: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
+	36, // 83: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
+	55, // 84: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
+	58, // 85: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
+	6,  // 86: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
+	22, // 87: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
+	25, // 88: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
+	28, // 89: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
+	31, // 90: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
+	34, // 91: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
+	6,  // 92: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
+	41, // 93: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
+	45, // 94: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
+	49, // 95: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
+	51, // 96: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
+	56, // 97: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
+	7,  // 98: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
+	23, // 99: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
+	26, // 100: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
+	29, // 101: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
+	32, // 102: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
+	35, // 103: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
+	36, // 104: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
+	42, // 105: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
+	47, // 106: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
+	50, // 107: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
+	53, // 108: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
+	57, // 109: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
+	98, // [98:110] is the sub-list for method output_type
+	86, // [86:98] is the sub-list for method input_type
+	86, // [86:86] is the sub-list for extension type_name
+	86, // [86:86] is the sub-list for extension extendee
+	0,  // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_reservations_proto_init() }
@@ -4765,45 +4899,47 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*ReserveResponse_Superseded)(nil),
 		(*ReserveResponse_Expired)(nil),
 		(*ReserveResponse_Limited)(nil),
+		(*ReserveResponse_OtherCaller)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[17].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[19].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[20].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[18].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[20].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[21].OneofWrappers = []any{
 		(*CompleteResponse_Completed)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[23].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[24].OneofWrappers = []any{
 		(*ReleaseResponse_Released)(nil),
 		(*ReleaseResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[26].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[27].OneofWrappers = []any{
 		(*ExtendResponse_Extended)(nil),
 		(*ExtendResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[29].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[30].OneofWrappers = []any{
 		(*CheckpointResponse_Checkpointed)(nil),
 		(*CheckpointResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[33].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[34].OneofWrappers = []any{
 		(*PeekResponse_Replay)(nil),
 		(*PeekResponse_Mismatch)(nil),
 		(*PeekResponse_InUse)(nil),
 		(*PeekResponse_Unused)(nil),
+		(*PeekResponse_OtherCaller)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[38].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[40].OneofWrappers = []any{
 		(*ClaimResponse_Claimed)(nil),
 		(*ClaimResponse_NotClaimable)(nil),
 		(*ClaimResponse_Limited)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[42].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[43].OneofWrappers = []any{
 		(*ResolveRequest_Executed)(nil),
 		(*ResolveRequest_NotExecuted)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[44].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[45].OneofWrappers = []any{
 		(*ResolveResponse_Resolved)(nil),
 		(*ResolveResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[49].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[50].OneofWrappers = []any{
 		(*SessionCall_Reserve)(nil),
 		(*SessionCall_Complete)(nil),
 		(*SessionCall_Release)(nil),
@@ -4814,7 +4950,7 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionCall_Resolve)(nil),
 		(*SessionCall_Peek)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[51].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[52].OneofWrappers = []any{
 		(*SessionAnswer_Reserve)(nil),
 		(*SessionAnswer_Complete)(nil),
 		(*SessionAnswer_Release)(nil),
@@ -4826,14 +4962,14 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionAnswer_Peek)(nil),
 		(*SessionAnswer_Failure)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[54].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[55].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_reservations_proto_rawDesc), len(file_holdfast_v1_reservations_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   56,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"net/http"
+	"strings"
 	"sync"
 	"testing"
 
@@ -29,22 +30,21 @@ func TestAGinContextGivesChildKeys(t *testing.T) {
 	call := outgoingKey(t)
 	engine := gin.New()
 	engine.POST("/", func(c *gin.Context) {
-		c.String(200, "%s %v", call(holdfast.WithStep(c, "charge")), call(context.WithoutCancel(c.Copy())) == call(c.Request.Context()))
+		c.String(200, "%s %v", call(holdfast.WithStep(c, "charge")), keys.IsChild(strings.Trim(call(context.WithoutCancel(c.Copy())), `"`)))
 	})
 	address := serve(t, protection(store.Client(t), holdfast.Options{}).Handler(engine))
 	check.Equal(t, post(address, "k"), "200 executed "+keys.Quote(keys.Child("k", "charge"))+" true")
 }
 
-func TestTwoCallsOfOneURLWithAGinContextBothRun(t *testing.T) {
-	call := outgoingKey(t)
-	client, logs := logging(t)
+func TestASecondCallOfOneURLWithAGinContextAsksForAStep(t *testing.T) {
+	bank, outgoing := serve(t, holdfast.Response{}), &http.Client{Transport: &holdfast.Transport{}}
 	engine := gin.New()
 	engine.POST("/", func(c *gin.Context) {
-		first := call(c)
-		c.String(200, "same key: %v", call(c) == first)
+		textOf(outgoing.Do(request(c, bank, "")))
+		_, err := outgoing.Do(request(c.Request.Context(), bank, ""))
+		c.String(200, "%v", err != nil && strings.Contains(err.Error(), "WithStep"))
 	})
-	check.Equal(t, post(serve(t, protection(client, holdfast.Options{}).Handler(engine)), "k"), "200 executed same key: false")
-	check.Equal(t, logs.count("name each call with WithStep"), 1)
+	check.Equal(t, post(serve(t, protection(store.Client(t), holdfast.Options{}).Handler(engine)), "k"), "200 executed true")
 }
 
 func TestALostExecutionIsLoggedAndARequestWithoutAKeyIsNot(t *testing.T) {
@@ -88,23 +88,6 @@ func TestNotNowOfAnInnerOperationWithAnotherContext(t *testing.T) {
 		return inner.Response, err
 	})
 	check.Equal(t, outer.Verdict, holdfast.Unknown)
-}
-
-func TestAKeyThatAGinContextRepeatsIsLogged(t *testing.T) {
-	call := outgoingKey(t)
-	for name, handler := range map[string]gin.HandlerFunc{
-		"one step":      func(c *gin.Context) { call(holdfast.WithStep(c, "fee")); call(holdfast.WithStep(c, "fee")) },
-		"gin first":     func(c *gin.Context) { call(c); call(c.Request.Context()) },
-		"request first": func(c *gin.Context) { call(c.Request.Context()); call(c) },
-	} {
-		t.Run(name, func(t *testing.T) {
-			client, logs := logging(t)
-			engine := gin.New()
-			engine.POST("/", handler)
-			check.Equal(t, post(serve(t, protection(client, holdfast.Options{}).Handler(engine)), "k"), "200 executed")
-			check.Equal(t, logs.count("the key of an earlier call"), 1)
-		})
-	}
 }
 
 func TestAKeyOfALibraryIsLogged(t *testing.T) {

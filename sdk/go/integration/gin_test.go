@@ -31,7 +31,7 @@ func renderGinErrors(c *gin.Context) {
 	}
 }
 
-func TestAFailureInGinIsNeitherStoredNorSentAsASuccess(t *testing.T) {
+func TestAFailureInGinIsNeitherRepeatedNorSentAsASuccess(t *testing.T) {
 	protect := inGin(store.Client(t), holdfast.Options{Wait: 500 * time.Millisecond})
 	compress := gzip.Gzip(gzip.BestSpeed)
 	panics := func(*gin.Context) { panic("bug") }
@@ -43,18 +43,23 @@ func TestAFailureInGinIsNeitherStoredNorSentAsASuccess(t *testing.T) {
 		c.Status(201)
 		c.Error(io.EOF)
 	}
+	refuses := func(c *gin.Context) {
+		c.Status(401)
+		c.Error(io.EOF)
+	}
 	for name, test := range map[string]struct {
-		chain gin.HandlersChain
-		fail  gin.HandlerFunc
-		first string
+		chain        gin.HandlersChain
+		fail         gin.HandlerFunc
+		first, retry string
 	}{
-		"after the response":    {gin.HandlersChain{protect}, panicsLate, "500"},
-		"under gzip":            {gin.HandlersChain{compress, protect}, panics, "500"},
-		"late under gzip":       {gin.HandlersChain{compress, protect}, panicsLate, "500"},
-		"with gzip inside":      {gin.HandlersChain{protect, compress}, panics, "500"},
-		"mounted twice":         {gin.HandlersChain{protect, protect}, panicsLate, "500"},
-		"error rendered late":   {gin.HandlersChain{renderGinErrors, protect}, addsError, "502 unknown failed"},
-		"error rendered inside": {gin.HandlersChain{protect, renderGinErrors}, addsError, "502 released failed"},
+		"after the response":    {gin.HandlersChain{protect}, panicsLate, "500", "409 in-progress"},
+		"under gzip":            {gin.HandlersChain{compress, protect}, panics, "500 executed", "500 replayed handler-failed"},
+		"late under gzip":       {gin.HandlersChain{compress, protect}, panicsLate, "500", "409 in-progress"},
+		"with gzip inside":      {gin.HandlersChain{protect, compress}, panics, "500 executed", "500 replayed handler-failed"},
+		"mounted twice":         {gin.HandlersChain{protect, protect}, panicsLate, "500", "409 in-progress"},
+		"error rendered late":   {gin.HandlersChain{renderGinErrors, protect}, addsError, "502 executed failed", "500 replayed handler-failed"},
+		"error rendered inside": {gin.HandlersChain{protect, renderGinErrors}, addsError, "502 executed failed", "502 replayed failed"},
+		"error with a status":   {gin.HandlersChain{renderGinErrors, protect}, refuses, "502 released failed", "201 executed flagged: false"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			engine := gin.Default()
@@ -67,14 +72,7 @@ func TestAFailureInGinIsNeitherStoredNorSentAsASuccess(t *testing.T) {
 			})
 			address := serve(t, engine)
 			key := keys.New()
-			wants := []string{test.first, "201 executed flagged: true", "201 replayed flagged: true"}
-			// A panic keeps the lease.
-			if test.first == "500" {
-				wants = []string{test.first, "409 in-progress"}
-			}
-			for _, want := range wants {
-				check.Equal(t, post(address, key), want)
-			}
+			check.Equal(t, []string{post(address, key), post(address, key)}, []string{test.first, test.retry})
 		})
 	}
 }

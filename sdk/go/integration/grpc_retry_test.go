@@ -28,9 +28,12 @@ const retryPolicy = `{"methodConfig": [{"name": [{}], "retryPolicy": {"maxAttemp
 
 func TestTheRetryPolicyOfGRPCApplies(t *testing.T) {
 	ends := map[string]codes.Code{"unavailable": codes.Unavailable, "aborted": codes.Aborted}
-	plain := serveCharges(t, protection(store.Client(t), holdfast.Options{}), func(ctx context.Context, message any) (any, error) {
+	plain := serveCharges(t, protection(store.Client(t), holdfast.Options{Repeatable: true}), func(ctx context.Context, message any) (any, error) {
 		if e := holdfast.FromContext(ctx); e.Number > 1 {
 			return &pb.Header{Name: fmt.Sprint("flagged: ", e.PossibleDuplicate)}, nil
+		}
+		if message.(*pb.Header).Name == "aborted" {
+			grpc.SetTrailer(ctx, metadata.Pairs("grpc-retry-pushback-ms", "0"))
 		}
 		return nil, status.Error(ends[message.(*pb.Header).Name], "try again")
 	})
@@ -55,7 +58,7 @@ func TestTheRetryPolicyOfGRPCAppliesToRefusals(t *testing.T) {
 
 func TestOnlyAnErrorThatIsNotStoredHasItsVerdictInTheTrailers(t *testing.T) {
 	ends := map[string]codes.Code{"ok": codes.OK, "missing": codes.NotFound, "down": codes.Unavailable}
-	conn := serveCharges(t, protection(store.Client(t), holdfast.Options{}), func(_ context.Context, message any) (any, error) {
+	conn := serveCharges(t, protection(store.Client(t), holdfast.Options{Repeatable: true}), func(_ context.Context, message any) (any, error) {
 		return message, status.Error(ends[message.(*pb.Header).Name], "")
 	})
 	for _, c := range [][2]string{

@@ -51,7 +51,7 @@ func dial(t *testing.T, address string, options ...grpc.DialOption) *grpc.Client
 // invoke returns the code, the verdict, and the reply, reason or message.
 func invoke(ctx context.Context, conn *grpc.ClientConn, method, key, account string) string {
 	if key != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", key, "trace-bin", "\x00\n")
+		ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", key, "grpc-trace-bin", "\x00\n")
 	}
 	var reply pb.Header
 	var header, trailer metadata.MD
@@ -64,11 +64,15 @@ func invoke(ctx context.Context, conn *grpc.ClientConn, method, key, account str
 }
 
 func TestTheCodeOfACallDecidesOnItsKey(t *testing.T) {
-	ends := map[string]codes.Code{"ok": codes.OK, "missing": codes.NotFound, "busy": codes.Aborted, "broken": codes.Internal}
+	ends := map[string]codes.Code{"ok": codes.OK, "missing": codes.NotFound, "busy": codes.Aborted, "broken": codes.Internal,
+		"limited": codes.ResourceExhausted, "denied": codes.PermissionDenied}
 	m := protection(store.Client(t), holdfast.Options{Stage: holdfast.StageRequired})
 	conn := serveCharges(t, m, func(ctx context.Context, message any) (any, error) {
 		e := holdfast.FromContext(ctx)
 		text := fmt.Sprint(e.Number, e.PossibleDuplicate)
+		if e.Key == "pushed-back" {
+			grpc.SetTrailer(ctx, metadata.Pairs("grpc-retry-pushback-ms", "0"))
+		}
 		return &pb.Header{Name: text}, status.Error(ends[message.(*pb.Header).Name], text)
 	})
 	for _, c := range [][4]string{
@@ -78,14 +82,53 @@ func TestTheCodeOfACallDecidesOnItsKey(t *testing.T) {
 		{"Charge", "", "ok", "InvalidArgument [] key-missing"},
 		{"Charge", "b", "missing", "NotFound [executed] 1 false"},
 		{"Charge", "b", "missing", "NotFound [replayed] 1 false"},
-		{"Charge", "c", "busy", "Aborted [released] 1 false"},
-		{"Charge", "c", "busy", "Aborted [released] 2 false"},
-		{"Charge", "d", "broken", "Internal [released] 1 false"},
-		{"Charge", "d", "broken", "Internal [released] 2 true"},
-		{"Watch", "e", "ok", "Unimplemented [] repeatability-unsupported"},
+		{"Charge", "c", "busy", "Aborted [executed] 1 false"},
+		{"Charge", "c", "busy", "Aborted [replayed] 1 false"},
+		{"Charge", "d", "broken", "Internal [executed] 1 false"},
+		{"Charge", "d", "broken", "Internal [replayed] 1 false"},
+		{"Charge", "pushed-back", "limited", "ResourceExhausted [released] 1 false"},
+		{"Charge", "pushed-back", "limited", "ResourceExhausted [released] 2 false"},
+		{"Charge", "f", "denied", "PermissionDenied [released] 1 false"},
+		{"Charge", "f", "denied", "PermissionDenied [replayed] 1 false"},
+		{"Watch", "e", "ok", "Unimplemented [] streaming calls are not protected: send the call without the key, once"},
 		{"Watch", "", "ok", "OK [] streamed"},
 	} {
 		check.Equal(t, invoke(t.Context(), conn, c[0], c[1], c[2]), c[3])
+	}
+}
+
+func TestTheKeyOfACallBelongsToItsCredentials(t *testing.T) {
+	conn := serveCharges(t, protection(store.Client(t), holdfast.Options{}), func(ctx context.Context, message any) (any, error) {
+		if metadata.ValueFromIncomingContext(ctx, "authorization")[0] == "expired" {
+			return nil, status.Error(codes.Unauthenticated, "sign in")
+		}
+		return message, nil
+	})
+	for _, c := range [][2]string{
+		{"expired", "Unauthenticated [released] sign in"}, {"expired", "Unauthenticated [replayed] sign in"},
+		{"ada", "OK [executed] a"}, {"bob", "FailedPrecondition [] other-caller"}, {"ada", "OK [replayed] a"},
+	} {
+		check.Equal(t, invoke(metadata.AppendToOutgoingContext(t.Context(), "authorization", c[0]), conn, "Charge", "k", "a"), c[1])
+	}
+}
+
+func TestThePanicOfACallIsStored(t *testing.T) {
+	m := protection(store.Client(t), holdfast.Options{})
+	func() {
+		defer func() { check.Equal(t, recover(), any("bug")) }()
+		caller := metadata.NewIncomingContext(t.Context(), metadata.Pairs("idempotency-key", "k", "content-type", "application/grpc"))
+		m.Unary(caller, &pb.Header{Name: "a"}, &grpc.UnaryServerInfo{FullMethod: "/shop.v1.Charges/Charge"},
+			func(context.Context, any) (any, error) { panic("bug") })
+	}()
+	check.Equal(t, invoke(t.Context(), serveCharges(t, m, nil), "Charge", "k", "a"), "Internal [replayed] handler-failed")
+}
+
+func TestLongMessagesThatDifferAtTheirEndAreAMismatch(t *testing.T) {
+	conn := serveCharges(t, protection(store.Client(t), holdfast.Options{MaxRequestBytes: 8}), replyEmpty)
+	for _, c := range [][2]string{
+		{"account-1", "OK [executed] "}, {"account-2", "InvalidArgument [] key-reused"}, {"account-1", "FailedPrecondition [] replay-unavailable"},
+	} {
+		check.Equal(t, invoke(t.Context(), conn, "Charge", "k", c[0]), c[1])
 	}
 }
 
@@ -130,12 +173,13 @@ func TestCallsShareTheirKeysWithTonic(t *testing.T) {
 }
 
 func TestTheRefusalOfAnotherServiceDoesNotReleaseACall(t *testing.T) {
-	m := protection(store.Client(t), holdfast.Options{Wait: -1})
+	m := protection(store.Client(t), holdfast.Options{Wait: -1, Repeatable: true})
 	busy := serveCharges(t, m, nil)
 	conn := serveCharges(t, m, func(ctx context.Context, message any) (any, error) {
 		if e := holdfast.FromContext(ctx); e.Number > 1 {
 			return &pb.Header{Name: fmt.Sprint("flagged: ", e.PossibleDuplicate)}, nil
 		}
+		grpc.SetTrailer(ctx, metadata.Pairs("grpc-retry-pushback-ms", "0"))
 		return nil, busy.Invoke(metadata.AppendToOutgoingContext(ctx, "idempotency-key", "k"), "/shop.v1.Charges/Charge", message, &pb.Header{})
 	})
 	check.Equal(t, invoke(t.Context(), conn, "Charge", "k", "a"), "Aborted [released] in-progress")

@@ -61,11 +61,15 @@ func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
 	} {
 		for _, sendsMessage := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", message: ", sendsMessage), func(t *testing.T) {
-				address := serve(t, mount(protection(store.Client(t), holdfast.Options{StreamAfter: check.Patience}), webCharges(sendsMessage)))
-				for code, retry := range map[string]string{
-					"not_found": "1 false", "unavailable": "2 true", "permission_denied": "2 true", "unauthenticated": "2 true",
-					"aborted": "2 true", "resource_exhausted": "2 true", "failed_precondition": "1 false",
-				} {
+				address := serve(t, mount(protection(store.Client(t), holdfast.Options{StreamAfter: check.Patience, Repeatable: true}), webCharges(sendsMessage)))
+				retries := map[string]string{
+					"not_found": "1 false", "unavailable": "2 true", "permission_denied": "1 false", "unauthenticated": "2 false",
+					"aborted": "1 false", "resource_exhausted": "1 false", "failed_precondition": "1 false",
+				}
+				if sendsMessage {
+					retries["permission_denied"], retries["unauthenticated"], retries["resource_exhausted"] = "2 true", "2 true", "2 true"
+				}
+				for code, retry := range retries {
 					check.Equal(t, []string{callWeb(t, address, code), callWeb(t, address, code)}, []string{code + ": 1 false", code + ": " + retry})
 				}
 				check.Equal(t, []string{callWeb(t, address, "ok"), callWeb(t, address, "ok")}, []string{"<nil>", "<nil>"})
@@ -77,7 +81,7 @@ func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
 func TestGRPCWebIsObservedByItsStatus(t *testing.T) {
 	for _, sendsMessage := range []bool{false, true} {
 		events := make(chan holdfast.Event, 1)
-		m := protection(store.Client(t), holdfast.Options{Stage: holdfast.StageObserve, OnVerdict: func(e holdfast.Event) { events <- e }})
+		m := protection(store.Client(t), holdfast.Options{Stage: holdfast.StageObserve, Repeatable: true, OnVerdict: func(e holdfast.Event) { events <- e }})
 		address := serve(t, m.Handler(webCharges(sendsMessage)))
 		for code, want := range map[string]holdfast.Verdict{"not_found": holdfast.Executed, "unavailable": holdfast.Released} {
 			callWeb(t, address, code)
@@ -92,7 +96,7 @@ func TestAGRPCWebResponseThatIsNotHeldEndsByItsHeaders(t *testing.T) {
 		if status != "" {
 			handler.Header.Set("Grpc-Status", status)
 		}
-		response := check.Must(http.DefaultClient.Do(request(t.Context(), serve(t, protection(store.Client(t), holdfast.Options{}).Handler(handler)), "k")))
+		response := check.Must(http.DefaultClient.Do(request(t.Context(), serve(t, protection(store.Client(t), holdfast.Options{Repeatable: true}).Handler(handler)), "k")))
 		textOf(response, nil)
 		check.Equal(t, response.Header.Get("Idempotency-Status"), want)
 	}

@@ -3,6 +3,7 @@ package integration
 import (
 	"context"
 	"math/big"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -57,16 +58,45 @@ func TestUnexportedFieldsDoNotChangeTheFingerprint(t *testing.T) {
 	}
 }
 
-func TestFieldsThatAreNotComparedAreLoggedAtTheFirstCall(t *testing.T) {
+func TestAFieldThatCannotBeComparedIsAnErrorUnlessItIsTagged(t *testing.T) {
+	type refund struct {
+		Order string
+		cents int
+	}
 	type message struct {
 		Cents      int
-		IBAN       string `json:"-"`
-		deliveries int
+		deliveries int `json:"-"`
 	}
-	client, logs := logging(t)
+	client := store.Client(t)
+	for _, request := range []any{refund{"a", 100}, []*refund{{"a", 100}}, struct{ cents *int }{}} {
+		_, err := client.Do(t.Context(), holdfast.Operation{Key: "k", Request: request}, nil)
+		check.Equal(t, strings.Contains(err.Error(), ".cents, so different requests"), true)
+	}
 	for i, want := range []string{"executed paid", "replayed paid"} {
-		check.Equal(t, outcome(client.Do(t.Context(), holdfast.Operation{Key: "k", Request: message{7, "DE", i}}, respond("paid"))), want)
-		check.Equal(t, logs.count("integration.message.IBAN integration.message.deliveries"), 1)
+		check.Equal(t, outcome(client.Do(t.Context(), holdfast.Operation{Key: "k", Request: message{7, i}}, respond("paid"))), want)
+	}
+}
+
+func TestAFailedJobIsHeldUnlessItIsRepeatable(t *testing.T) {
+	client := store.Client(t)
+	for _, c := range []struct {
+		op   holdfast.Operation
+		want string
+	}{
+		{holdfast.Operation{Key: "default"}, "outcome-unknown"},
+		{holdfast.Operation{Key: "repeatable", Repeatable: true}, "executed paid"},
+		{holdfast.Operation{Key: "critical", Repeatable: true, Endpoint: "POST /held"}, "outcome-unknown"},
+	} {
+		c.op.Request, c.op.Lease, c.op.Wait = 7, time.Second, 10*time.Second
+		_, err := client.Do(t.Context(), c.op, func(_ context.Context, e *holdfast.Execution) (holdfast.Response, error) {
+			check.Equal(t, e.Holds, c.want == "outcome-unknown")
+			return holdfast.JSON(200, strings.NewReader("reading this would pay"))
+		})
+		check.Equal(t, strings.Contains(err.Error(), "is a stream"), true)
+		result, err := client.Do(t.Context(), c.op, respond("paid"))
+		if check.Equal(t, outcome(result, err), c.want); err != nil {
+			check.Equal(t, []bool{strings.Contains(err.Error(), "ErrNotNow"), strings.Contains(err.Error(), "Repeatable")}, []bool{true, true})
+		}
 	}
 }
 

@@ -82,11 +82,9 @@ func TestRouters(t *testing.T) {
 			check.Equal(t, post(address+"/pay/1", "k"), "201 executed k1")
 			check.Equal(t, post(address+"/pay/1", "k"), "201 replayed k1")
 			check.Equal(t, post(address+"/pay/2", "k"), "409 key-reused")
-			verdict := "released"
-			if strings.HasPrefix(name, "echo with late errors") {
-				verdict = "unknown"
+			for _, verdict := range []string{"executed", "replayed"} {
+				check.Equal(t, strings.Fields(post(address+"/fail", "f"))[:2], []string{"502", verdict})
 			}
-			check.Equal(t, strings.Fields(post(address+"/fail", "f"))[:2], []string{"502", verdict})
 		})
 	}
 }
@@ -112,7 +110,17 @@ func TestHowAHandlerEnds(t *testing.T) {
 			w.WriteHeader(201)
 			panic("the commit failed")
 		}, "died", "409 in-progress"},
-		"a body below its length": {func(w http.ResponseWriter) { w.Header().Set("Content-Length", "9") }, "executed", "409 replay-unavailable"},
+		"a body below its length":    {func(w http.ResponseWriter) { w.Header().Set("Content-Length", "9") }, "unknown", "409 in-progress"},
+		"a panic without a response": {func(http.ResponseWriter) { panic("bug") }, "executed", "500 replayed handler-failed"},
+		"a panic within a stream": {func(w http.ResponseWriter) {
+			w.Header().Set("Content-Type", "text/event-stream")
+			io.WriteString(w, "data: booking\n\n")
+			panic("nothing is booked")
+		}, "died", "409 in-progress"},
+		"a panic within a long body": {func(w http.ResponseWriter) {
+			w.Write(make([]byte, 1<<20))
+			panic("nothing is booked")
+		}, "died", "409 in-progress"},
 		"a hijacked connection": {func(w http.ResponseWriter) {
 			conn, _, err := w.(http.Hijacker).Hijack()
 			check.Must(conn, err).Close()
@@ -134,10 +142,10 @@ func TestAHandlerThatWorksOnAfterAFlush(t *testing.T) {
 		status int
 		length string
 		retry  string
-	}{{201, "4", "201 replayed paid"}, {201, "", "409 replay-unavailable"}, {503, "4", "409 in-progress"}} {
+	}{{201, "4", "201 replayed paid"}, {201, "", "409 in-progress"}, {503, "4", "503 replayed paid"}} {
 		// The handler ends only if the end of its caller reaches it: after the record, or after the work limit.
 		options := holdfast.Options{Wait: -1, StreamAfter: time.Millisecond}
-		if c.status == 503 {
+		if c.length == "" {
 			options.WorkLimit = time.Millisecond
 		}
 		ended := make(chan error, 1)
@@ -166,7 +174,7 @@ func TestRequestsAboveTheLimitAreRefused(t *testing.T) {
 }
 
 func TestARetriedRequestChargesAnotherServiceOnce(t *testing.T) {
-	m, outgoing := protection(store.Client(t), holdfast.Options{}), &http.Client{Transport: &holdfast.Transport{}}
+	m, outgoing := protection(store.Client(t), holdfast.Options{Repeatable: true}), &http.Client{Transport: &holdfast.Transport{}}
 	var charges atomic.Int32
 	bank := serve(t, m.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		check.Must(holdfast.ParseFencingToken(r.Header.Get("Holdfast-Fencing-Token")))

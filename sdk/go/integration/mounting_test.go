@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -34,30 +35,7 @@ func TestOfNestedMiddlewareTheFirstApplies(t *testing.T) {
 	check.Equal(t, post(address+"/pay", "k"), "201 executed")
 	check.Equal(t, post(address+"/pay", "k"), "201 replayed")
 	check.Equal(t, logs.count("the policy of this endpoint does not apply"), 1)
-	check.Equal(t, post(address+"/batch", "b"), "409 released key-reused")
-}
-
-func TestCredentialsWithoutAScopeAreLoggedOnce(t *testing.T) {
-	caller := func(*http.Request) string { return "ann" }
-	for _, c := range []struct {
-		options  holdfast.Options
-		header   string
-		warnings int
-	}{
-		{holdfast.Options{}, "X-Api-Key", 1},
-		{holdfast.Options{}, "X-Other", 0},
-		{holdfast.Options{Scope: caller}, "X-Api-Key", 0},
-		{holdfast.Options{Tenant: caller}, "X-Api-Key", 0},
-	} {
-		client, logs := logging(t)
-		address := serve(t, protection(client, c.options).Handler(holdfast.Response{}))
-		for range 2 {
-			r := request(t.Context(), address, keys.New())
-			r.Header.Set(c.header, "sk_live")
-			check.Equal(t, send(r), "200 executed")
-		}
-		check.Equal(t, []int{logs.count("header=x-api-key"), logs.count("sk_live")}, []int{c.warnings, 0})
-	}
+	check.Equal(t, post(address+"/batch", "b"), "409 executed key-reused")
 }
 
 func TestOnlyCookiesThatAReplayLacksAreLogged(t *testing.T) {
@@ -103,30 +81,18 @@ func TestReceiversInASubrouterOfChi(t *testing.T) {
 	check.Equal(t, deliver(t, address+"/use/billing", "s"), "200 executed")
 	check.Equal(t, logs.count("named by a wildcard"), 1)
 	check.Equal(t, deliver(t, address+"/use/mail", "s"), "200 replayed")
-	check.Equal(t, logs.count("counts as a duplicate"), 1)
 }
 
-func TestEightReceiversShareAnEndpointName(t *testing.T) {
-	client := store.Client(t)
-	for number := 1; number <= 9; number++ {
-		secret := fmt.Sprint(number)
-		m := protection(client, holdfast.Options{Key: holdfast.GitHubWebhook(secret)})
-		address := serve(t, m.Handler(holdfast.Response{Body: []byte(secret)}))
-		wants := []string{"200 executed " + secret, "200 replayed " + secret}
-		if number == 9 {
-			wants = []string{"409 key-reused"}
-		}
-		for _, want := range wants {
-			check.Equal(t, deliver(t, address, secret), want)
-		}
-	}
+func TestASignedWebhookNeedsAnEndpointName(t *testing.T) {
+	_, err := holdfast.NewMiddleware(store.Client(t), holdfast.Options{Key: holdfast.GitHubWebhook("s")})
+	check.Equal(t, strings.Contains(fmt.Sprint(err), "keeps its present name"), true)
 }
 
-func TestAnEventWithoutAnOwnerRecordIsReplayed(t *testing.T) {
+func TestAnEventThatBelongsToNoHostNameIsReplayed(t *testing.T) {
 	client := store.Client(t)
 	released := holdfast.Operation{Key: check.Must(keys.Scoped("POST /", "github:event")), Request: make(holdfast.Digest, sha256.Size)}
 	check.Must(client.Do(t.Context(), released, respond("earlier")))
-	m := protection(client, holdfast.Options{Key: holdfast.GitHubWebhook("s")})
+	m := protection(client, holdfast.Options{Key: holdfast.GitHubWebhook("s"), Endpoint: func(*http.Request) string { return "POST /" }})
 	check.Equal(t, deliver(t, serve(t, m.Handler(holdfast.Response{})), "s"), "200 replayed earlier")
 }
 
@@ -141,7 +107,7 @@ func TestAResponsePastTheMiddlewareIsNotStoredAsAnEmptySuccess(t *testing.T) {
 	engine.POST("/fail", func(c *gin.Context) { c.String(502, "down") })
 	engine.POST("/pay", func(c *gin.Context) { c.String(201, "paid") })
 	address := serve(t, engine)
-	for _, c := range [][2]string{{"fail", "502 down"}, {"fail", "502 down"}, {"pay", "201 paid"}, {"pay", "409 replay-unavailable"}} {
+	for _, c := range [][2]string{{"fail", "502 down"}, {"fail", "409 replay-unavailable"}, {"pay", "201 paid"}, {"pay", "409 replay-unavailable"}} {
 		check.Equal(t, post(address+"/"+c[0], c[0]), c[1])
 	}
 	check.Equal(t, logs.count("past the middleware"), 1)
@@ -150,23 +116,33 @@ func TestAResponsePastTheMiddlewareIsNotStoredAsAnEmptySuccess(t *testing.T) {
 func TestEchoSendsNoSuccessThatIsNotStored(t *testing.T) {
 	e := echo.New()
 	e.Logger.SetOutput(io.Discard)
-	e.Use(middleware.Recover(), echo.WrapMiddleware(protection(store.Client(t), holdfast.Options{Lease: time.Hour, Wait: 500 * time.Millisecond}).Handler))
+	e.Use(middleware.Recover(), echo.WrapMiddleware(protection(store.Client(t), holdfast.Options{Lease: time.Hour, Wait: 2 * time.Second}).Handler))
 	e.POST("/", func(c echo.Context) error {
 		execution := holdfast.FromContext(c.Request().Context())
 		switch {
 		case execution.Key == "panics":
 			defer panic("the commit failed")
-		case execution.Number == 1:
+		case execution.Key == "silent":
+			return nil
+		case execution.Key == "fails":
 			return io.EOF
+		case execution.Key == "missing":
+			return echo.ErrNotFound
+		case execution.Number == 1:
+			c.Response().Header().Set("Retry-After", "1")
+			return echo.ErrTooManyRequests
 		}
 		return c.String(201, fmt.Sprint("flagged: ", execution.PossibleDuplicate))
 	})
 	address := serve(t, e)
-	for _, want := range []string{"500", "409 in-progress"} {
-		check.Equal(t, post(address, "panics"), want)
-	}
-	for _, want := range []string{`500 unknown {"message":"Internal Server Error"}`, "201 executed flagged: true"} {
-		check.Equal(t, post(address, "k"), want)
+	for key, wants := range map[string][]string{
+		"panics":  {"500", "409 in-progress"},
+		"silent":  {"200 unknown", "500 replayed handler-failed"},
+		"fails":   {`500 executed {"message":"Internal Server Error"}`, "500 replayed handler-failed"},
+		"missing": {`404 executed {"message":"Not Found"}`, "404 replayed handler-failed"},
+		"limited": {`429 released {"message":"Too Many Requests"}`, "201 executed flagged: false"},
+	} {
+		check.Equal(t, []string{post(address, key), post(address, key)}, wants)
 	}
 }
 

@@ -72,59 +72,39 @@ func (s shop) rollbackIsNotSealed() {
 func (s shop) ginContextHasReceipt() {
 	engine := gin.New()
 	order := func(c *gin.Context) { check.Must(receipts.Transact(c, s.db, s.options, s.insert)) }
-	copies := make(chan *gin.Context, 1)
 	engine.POST("/fails", order, func(c *gin.Context) { c.Status(500) })
-	engine.POST("/twice", order, order)
-	engine.POST("/later", func(c *gin.Context) { copies <- c.Copy() })
-	address := serve(s.T, protection(s.client, holdfast.Options{}).Handler(engine))
+	address := serve(s.T, protection(s.client, holdfast.Options{Repeatable: true}).Handler(engine))
 	for range 2 {
 		check.Equal(s, post(address+"/fails", "a"), "500 released")
 		check.Equal(s, s.rows("orders"), 1)
 	}
 	check.Equal(s, s.rows("(SELECT tenant FROM holdfast_receipts WHERE epoch = 1) AS receipts"), 1)
-	// These transactions cannot have the receipt, and still run.
-	check.Equal(s, post(address+"/twice", "b"), "200 executed")
-	check.Equal(s, post(address+"/later", "c"), "200 executed")
-	order(check.Receive(s, copies))
-	check.Equal(s, []int{s.rows("orders"), s.rows("holdfast_receipts"), s.logs.count("has ended or has one")}, []int{4, 2, 1})
 }
 
-// auditThen serves a request that writes an audit with its *gin.Context, then an order with its own, and then fails.
-func (s shop) auditThen(order receipts.Work) string {
+func (s shop) secondTransactionIsAnError() {
 	engine := gin.New()
-	engine.POST("/:policy", func(c *gin.Context) {
-		check.Must(receipts.Transact(c, s.db, s.options, func(*sql.Tx) (holdfast.Response, error) {
-			return holdfast.Response{Status: 202}, nil
+	engine.POST("/", func(c *gin.Context) {
+		_, failed := receipts.Transact(c, s.db, s.options, func(*sql.Tx) (holdfast.Response, error) { return holdfast.Response{}, io.EOF })
+		var during error
+		check.Must(receipts.Transact(c, s.db, s.options, func(tx *sql.Tx) (holdfast.Response, error) {
+			_, during = receipts.Transact(c, s.db, s.options, s.insert)
+			return s.insert(tx)
 		}))
-		_, err := receipts.Transact(c.Request.Context(), s.db, s.options, order)
-		c.String(500, "%v", err)
+		_, after := receipts.Transact(c.Request.Context(), s.db, s.options, s.insert)
+		check.Equal(s, []error{failed, during, after}, []error{io.EOF, receipts.ErrSecondTransaction, receipts.ErrSecondTransaction})
 	})
-	return serve(s.T, protection(s.client, holdfast.Options{}).Handler(engine))
-}
-
-func (s shop) orderTakesReceiptOfAudit() {
-	address := s.auditThen(s.insert)
-	for range 2 {
-		check.Equal(s, post(address+"/regranted", "k"), "500 released <nil>")
-		check.Equal(s, s.rows("orders"), 1)
-	}
-	check.Equal(s, s.logs.count("loses its receipt"), 1)
-}
-
-func (s shop) failedOrderLeavesNoReceipt() {
-	address := s.auditThen(func(*sql.Tx) (holdfast.Response, error) { return holdfast.Response{}, io.EOF })
-	check.Equal(s, post(address+"/held", "k"), "500 unknown EOF")
-	check.Equal(s, s.rows("(SELECT tenant FROM holdfast_receipts WHERE status IS NOT NULL) AS receipts"), 0)
+	check.Equal(s, post(serve(s.T, protection(s.client, holdfast.Options{}).Handler(engine)), "k"), "200 executed")
+	check.Equal(s, s.rows("orders"), 1)
 }
 
 func (s shop) lostExecutionIsLogged() {
 	address := serve(s.T, protection(s.client, holdfast.Options{}).Handler(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		for _, ctx := range []context.Context{context.Background(), r.Context(), r.Context()} {
+		for _, ctx := range []context.Context{context.Background(), r.Context()} {
 			check.Must(receipts.Transact(ctx, s.db, s.options, s.insert))
 		}
 	})))
 	check.Equal(s, post(address, "k"), "200 executed")
-	check.Equal(s, []int{s.rows("orders"), s.logs.count("gets no receipt"), s.logs.count("a second transaction")}, []int{2, 1, 1})
+	check.Equal(s, []int{s.rows("orders"), s.logs.count("gets no receipt")}, []int{2, 1})
 }
 
 func (s shop) transact(ctx context.Context, work misuse) error {

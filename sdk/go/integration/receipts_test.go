@@ -71,8 +71,8 @@ func TestReceipts(t *testing.T) {
 		defer db.Close()
 		for name, test := range map[string]func(shop){
 			"a retry gets the receipt":                shop.retryGetsReceipt,
-			"an order takes the receipt of an audit":  shop.orderTakesReceiptOfAudit,
-			"a failed order leaves no receipt":        shop.failedOrderLeavesNoReceipt,
+			"a second transaction is an error":        shop.secondTransactionIsAnError,
+			"a failure does not displace a receipt":   shop.failureKeepsReceipt,
 			"a paused attempt is fenced":              shop.pausedAttemptIsFenced,
 			"an attempt with the lock is ended":       shop.lockHolderIsEnded,
 			"an error page is not stored":             shop.errorPageIsNotStored,
@@ -127,6 +127,19 @@ func (s shop) errorPageIsNotStored() {
 	})))
 	check.Equal(s, post(address, "k"), "400 unknown EOF")
 	check.Equal(s, post(address, ""), "400 EOF")
+}
+
+func (s shop) failureKeepsReceipt() {
+	address := serve(s.T, protection(s.client, holdfast.Options{Wait: -1}).Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if check.Must(receipts.Transact(r.Context(), s.db, s.options, s.insert)); r.URL.Path == "/panics" {
+			panic(http.ErrAbortHandler)
+		}
+		w.WriteHeader(500)
+	})))
+	for _, key := range []string{"panics", "fails"} {
+		post(address+"/"+key, key)
+		check.Equal(s, post(address+"/"+key, key), "409 in-progress")
+	}
 }
 
 func (s shop) workerCompletesAndPrunes() {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log"
 	"net"
 	"net/http"
 	"net/url"
@@ -41,18 +40,14 @@ func retryingClient() *retryablehttp.Client {
 	return client
 }
 
-func TestARetryLoopAboveTheTransportIsLogged(t *testing.T) {
-	logs := &journal{}
-	log.SetOutput(logs)
-	defer log.SetOutput(io.Discard)
+func TestARetryLoopAboveTheTransportChargesOnce(t *testing.T) {
 	client := retryingClient()
 	client.HTTPClient.Transport = &holdfast.Transport{Attempts: 1}
 	for range 2 {
 		// retryablehttp gives all copies of such a body one reader, so reading a copy would empty the request.
 		body := strings.NewReader("card=4242")
-		check.Equal(t, textOf(client.Post(forgetfulBank(t)+"/pay?user=ann", "text/plain", body)), "charge 2")
+		check.Equal(t, textOf(client.Post(forgetfulBank(t)+"/pay?user=ann", "text/plain", body)), "charge 1")
 	}
-	check.Equal(t, []int{logs.count("retry loop"), logs.count("card="), logs.count("user=")}, []int{1, 0, 0})
 }
 
 func TestTheRecipesForARetryLoopChargeOnce(t *testing.T) {

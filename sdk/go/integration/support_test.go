@@ -37,6 +37,10 @@ const policies = `[policy.held]
 endpoints = ["POST /held", "POST /elsewhere"]
 severity = "critical"
 
+[policy.regranted]
+endpoints = ["POST /regranted"]
+on_lapse = "regrant"
+
 [policy.open]
 endpoints = ["POST /open"]
 severity = "medium"

@@ -79,7 +79,7 @@ func TestTheResponseToABrokenBody(t *testing.T) {
 		"does not release by status":    {handler: importer(429), first: "429 released", retry: flagged},
 		"does not release by OnFailure": {holdfast.Options{OnFailure: holdfast.Release}, "", importer(400), "400 released", flagged},
 		"is not stored for Stripe":      {holdfast.Options{Profile: holdfast.ProfileStripe}, "", importer(500), "500 released", flagged},
-		"lapses under hold":             {holdfast.Options{Wait: -1}, "/held", importer(400), "400 unknown", "409 in-progress"},
+		"is held under hold":            {holdfast.Options{}, "/held", importer(400), "400 unknown", "409 outcome-unknown"},
 		"is held in spite of OnFailure": {holdfast.Options{OnFailure: holdfast.Release}, "/held", importer(400), "400 unknown", "409 outcome-unknown"},
 		"is stored if the handler says so": {handler: func(w http.ResponseWriter, r *http.Request) {
 			holdfast.FromContext(r.Context()).SetDisposition(holdfast.Store)
@@ -92,7 +92,7 @@ func TestTheResponseToABrokenBody(t *testing.T) {
 		"is stored if the body is not read": {handler: holdfast.Response{Status: 404}.ServeHTTP, first: "404 executed", retry: stored},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c.options.MaxRequestBytes, c.options.Lease = comparedBytes, time.Hour
+			c.options.MaxRequestBytes, c.options.Lease, c.options.Repeatable = comparedBytes, time.Hour, true
 			address := serve(t, protection(store.Client(t), c.options).Handler(c.handler)) + c.path
 			check.Equal(t, beginUpload(t, address).cut(), c.first)
 			check.Equal(t, send(wholeUpload(address)), c.retry)
@@ -102,7 +102,7 @@ func TestTheResponseToABrokenBody(t *testing.T) {
 
 func TestABrokenBodyInGin(t *testing.T) {
 	engine := gin.New()
-	engine.POST("/", holdfastgin.Middleware(protection(store.Client(t), holdfast.Options{MaxRequestBytes: comparedBytes})), func(c *gin.Context) {
+	engine.POST("/", holdfastgin.Middleware(protection(store.Client(t), holdfast.Options{MaxRequestBytes: comparedBytes, Repeatable: true})), func(c *gin.Context) {
 		if c.BindJSON(new(string)) == nil {
 			c.String(200, "flagged: %v", holdfast.FromContext(c).PossibleDuplicate)
 		}
@@ -128,7 +128,7 @@ func TestAnUploadThatIsResetInHTTP2(t *testing.T) {
 	go server.Client().Do(r)
 	check.Receive(t, began)
 	phone.CloseWithError(io.ErrClosedPipe)
-	check.Equal(t, check.Receive(t, events).Verdict, holdfast.Released)
+	check.Equal(t, check.Receive(t, events).Verdict, holdfast.Unknown)
 }
 
 // echoLimit fails like Echo's BodyLimit, whose error is no http.MaxBytesError.

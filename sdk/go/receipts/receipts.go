@@ -24,6 +24,9 @@ const (
 // ErrFenced means that a later attempt has taken over, or that the lease has expired. The work was not called.
 var ErrFenced = errors.New("receipts: the attempt no longer holds its key, and wrote nothing: retry with the same key")
 
+// ErrSecondTransaction means that the request or job has used its one receipt, or is using it. The work was not called.
+var ErrSecondTransaction = errors.New("receipts: a key has one transaction, and this is the second: move its writes into the first")
+
 // Work writes the effect of an operation and returns its response. It must not end the transaction: see [ErrSealed].
 type Work func(*sql.Tx) (holdfast.Response, error)
 
@@ -31,7 +34,8 @@ type Work func(*sql.Tx) (holdfast.Response, error)
 // options may be nil. If ctx has no execution, no receipt is written, and a warning is logged if it may have lost one.
 //
 // After an error the key lapses, whatever the handler answers, unless it sets [holdfast.Release]. It is safe to call
-// Transact again, also if the outcome of the commit is unknown.
+// Transact again, also if the outcome of the commit is unknown. After a call that has succeeded, and during
+// another, the error is [ErrSecondTransaction].
 func Transact(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work) (holdfast.Response, error) {
 	// Goroutines of database/sql watch the context beyond this call, when Gin may reuse its own for another request.
 	ctx, cancel := context.WithCancel(ctx)
@@ -40,14 +44,18 @@ func Transact(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work
 		running.WarnIfLost(ctx, "a transaction gets no receipt, because its context has no execution: pass that of the request or job")
 		return inTransaction(ctx, db, options, work)
 	}
-	handler, throughGin := running.Of(ctx)
-	if throughGin {
-		return asBorrower(ctx, db, options, handler, work)
+	handler := running.Of(ctx)
+	if handler.HasReceipt.Swap(true) {
+		return holdfast.Response{}, ErrSecondTransaction
 	}
-	return asOwner(ctx, db, options, handler, work)
+	succeeded := false
+	defer func() { handler.HasReceipt.Store(succeeded) }()
+	response, err := withReceipt(ctx, db, options, work)
+	succeeded = err == nil
+	return response, err
 }
 
-func withReceipt(ctx context.Context, db *sql.DB, options *sql.TxOptions, as role, work Work) (holdfast.Response, error) {
+func withReceipt(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work) (holdfast.Response, error) {
 	execution, committed := holdfast.FromContext(ctx), false
 	defer func() {
 		// The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
@@ -57,18 +65,17 @@ func withReceipt(ctx context.Context, db *sql.DB, options *sql.TxOptions, as rol
 			execution.SetDisposition(holdfast.ByOutcome)
 		}
 	}()
-	response, err := execute(ctx, db, options, execution, as, work)
+	response, err := execute(ctx, db, options, execution, work)
 	committed = err == nil
 	return response, err
 }
 
-func execute(ctx context.Context, db *sql.DB, options *sql.TxOptions, e *holdfast.Execution, as role, work Work) (_ holdfast.Response, err error) {
+func execute(ctx context.Context, db *sql.DB, options *sql.TxOptions, e *holdfast.Execution, work Work) (_ holdfast.Response, err error) {
 	r, err := rowOf(e.Attempt)
 	if err != nil {
 		return holdfast.Response{}, err
 	}
-	r.reclaims = as == ownerAfterLoan
-	if e.PossibleDuplicate || r.reclaims {
+	if e.PossibleDuplicate {
 		if receipt, found, err := r.fence(ctx, db); found || err != nil {
 			return receipt, err
 		}
@@ -99,9 +106,6 @@ func execute(ctx context.Context, db *sql.DB, options *sql.TxOptions, e *holdfas
 		response, err := work(tx)
 		if err == nil {
 			err = r.write(ctx, tx, response)
-		}
-		if err == nil && as == borrower {
-			_, err = tx.ExecContext(ctx, markBorrowedSQL, r.values[:]...)
 		}
 		written = err == nil
 		return response, err
@@ -145,11 +149,6 @@ func (r row) lock(ctx context.Context, tx *sql.Tx, statement string) error {
 	var ownTimeout string
 	if err := tx.QueryRowContext(ctx, labelSQL, r.label).Scan(&ownTimeout, new(any), new(any)); err != nil {
 		return err
-	}
-	if statement == lockSQL && r.reclaims {
-		if _, err := tx.ExecContext(ctx, reclaimSQL, r.values[:]...); err != nil {
-			return err
-		}
 	}
 	// A fence of another origin would replace the seal.
 	if statement == lockSQL {

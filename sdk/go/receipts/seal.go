@@ -62,7 +62,7 @@ func (r row) sealIfEnded(ctx context.Context, db *sql.DB, state transactionState
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), sealTimeout)
 	defer cancel()
 	if _, err := db.ExecContext(ctx, sealSQL, r.values[:]...); err != nil {
-		handler, _ := running.Of(ctx)
+		handler := running.Of(ctx)
 		handler.Advice.Logger.Error("the row of work that ended its transaction may not be sealed", "error", err)
 	}
 	return true

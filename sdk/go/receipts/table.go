@@ -95,7 +95,6 @@ type row struct {
 	label    string // Names its transactions: 23 characters for the row, 8 for the origin, 32 for the fencing token.
 	endpoint string
 	// reclaims makes a fence remove a borrowed receipt, which is that of other work.
-	reclaims bool
 }
 
 func rowOf(a holdfast.Attempt) (row, error) {

@@ -93,7 +93,7 @@ func job(client *holdfast.Client, c config) http.HandlerFunc {
 		body := must(io.ReadAll(r.Body))
 		op := holdfast.Operation{
 			Tenant: cmp.Or(r.Header.Get("Conformance-Tenant"), c.Tenant), Key: r.Header.Get("Idempotency-Key"),
-			Endpoint: "POST " + r.URL.Path, Request: string(body),
+			Endpoint: "POST " + r.URL.Path, Request: string(body), Repeatable: r.Header.Get("Conformance-Repeatable") == "true",
 		}
 		result, err := client.Do(r.Context(), op, func(ctx context.Context, e *holdfast.Execution) (holdfast.Response, error) {
 			s := report(c.Driver, r, body, e)

@@ -55,7 +55,9 @@ type mount struct {
 	MaxRequestBytes int    `json:"max_request_bytes"`
 	MaxHeldBytes    int    `json:"max_held_bytes"`
 	ScopeHeader     string `json:"scope_header"`
-	BodyParser      bool   `json:"body_parser"`
+	Repeatable      bool
+	SharedKeys      bool `json:"shared_keys"`
+	BodyParser      bool `json:"body_parser"`
 }
 
 var webhooks = map[string]func(...string) holdfast.KeySource{
@@ -98,17 +100,20 @@ func (m mount) options(tenant string) holdfast.Options {
 	ms := func(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 	o := holdfast.Options{
 		Profile: m.Profile, Stage: m.Stage, Methods: m.Methods, Pages: m.Pages, Challenge: m.Challenge,
+		Repeatable: m.Repeatable, SharedKeys: m.SharedKeys,
 		Locked: m.InFlight == "locked", OnFailure: dispositions[m.OnFailure],
 		Lease: ms(m.Lease), Retention: ms(m.Retention), WorkLimit: ms(m.WorkLimit),
 		ReadTimeout: ms(m.RequestLimit), StreamAfter: ms(m.Silence), RecordTimeout: ms(m.RecordLimit),
 		MaxRequestBytes: m.MaxRequestBytes, MaxBufferedBytes: m.MaxHeldBytes,
-		Endpoint: func(*http.Request) string { return m.Endpoint },
 		Tenant: func(r *http.Request) string {
 			if named := r.Header.Get("Conformance-Tenant"); named != "-" {
 				return cmp.Or(named, tenant)
 			}
 			return ""
 		},
+	}
+	if m.Endpoint != "" {
+		o.Endpoint = func(*http.Request) string { return m.Endpoint }
 	}
 	if m.Wait != nil {
 		o.Wait = cmp.Or(ms(*m.Wait), -1)

@@ -1,7 +1,8 @@
 // Package omitted finds the data of a value that its JSON lacks.
 //
 // A struct that shows no field in JSON has all of its meaning in unexported ones, so these get a digest. Beside visible
-// fields, a hidden one may as well be a cache or a count of deliveries, which differs between retries. It is only named.
+// fields, a hidden one may as well be a cache or a count of deliveries, which differs between retries. It is only named,
+// unless its tag says that it does not matter.
 package omitted
 
 import (
@@ -88,8 +89,8 @@ func (s *search) visitStruct(v reflect.Value, path string, depth int) {
 		switch {
 		case isVisible(field):
 			s.visit(v.Field(i), path+"/"+field.Name, depth+1)
-		case field.Name == "_" || field.Type.Size() == 0 || isLock(field.Type):
-		case isData && field.Tag.Get("json") != "-" && isPlain(field.Type, nil):
+		case field.Name == "_" || field.Type.Size() == 0 || isLock(field.Type) || field.Tag.Get("json") == "-":
+		case isData && isPlain(field.Type, nil):
 			s.parts = append(s.parts, path+"/"+field.Name+"="+textOf(v.Field(i)))
 		default:
 			if name := t.String() + "." + field.Name; !slices.Contains(s.uncompared, name) {

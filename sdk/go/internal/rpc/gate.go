@@ -5,8 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/retry"
 )
@@ -35,8 +33,7 @@ type evidence int
 const (
 	noListener evidence = iota // The system refuses every connection, as when the process of a node is dead.
 	silence                    // Nothing has come from a node.
-	absent                     // A node has no record of the key, or cannot read its replica and so cannot replay either.
-	released                   // A node has a record, but of no attempt that may have been executed.
+	absent                     // A node knows of no attempt that may have been executed, or cannot read its replica and so cannot replay either.
 	oldNode                    // A node does not know the question.
 	blocks                     // A node may have the response.
 )
@@ -52,26 +49,20 @@ type word struct {
 }
 
 // Gate decides on the request of a Reserve that has failed with a context from [FailingOpen]. For a completed key it
-// also returns the outcome. otherKey, unless it is empty, must have no record at all.
+// also returns the outcome.
 //
 // A failed call proves nothing about the store: a proxy may have reloaded, or this process may lack files. Were that
 // taken for an outage, completed keys would run again without a flag. So the gate opens only if a node says that the key
 // is unused, or if no node can be heard. docs/internals/client-rules.md has the rules.
-func (c *Cluster) Gate(reserve *pb.ReserveRequest, otherKey string, failure *Failure) (Permission, *pb.ReserveResponse) {
+func (c *Cluster) Gate(reserve *pb.ReserveRequest, failure *Failure) (Permission, *pb.ReserveResponse) {
 	switch said := c.inquire(reserve, failure); {
 	case said.evidence == blocks:
 		return Closed, said.outcome
 	case said.evidence == oldNode:
 		return Undecided, nil
-	case said.evidence.isSilence() || otherKey == "":
+	default:
 		return Open, nil
 	}
-	other := proto.CloneOf(reserve)
-	other.Key = otherKey
-	if c.inquire(other, failure).evidence != absent {
-		return Closed, nil
-	}
-	return Open, nil
 }
 
 func (c *Cluster) inquire(reserve *pb.ReserveRequest, failure *Failure) word {
@@ -191,11 +182,10 @@ func wordOf(response *pb.PeekResponse) word {
 		said.outcome = &pb.ReserveResponse{Outcome: &pb.ReserveResponse_Replay{Replay: outcome.Replay}, Epoch: response.Epoch}
 	case *pb.PeekResponse_Mismatch:
 		said.outcome = &pb.ReserveResponse{Outcome: &pb.ReserveResponse_Mismatch{Mismatch: outcome.Mismatch}, Epoch: response.Epoch}
+	case *pb.PeekResponse_OtherCaller:
+		said.outcome = &pb.ReserveResponse{Outcome: &pb.ReserveResponse_OtherCaller{OtherCaller: outcome.OtherCaller}, Epoch: response.Epoch}
 	case *pb.PeekResponse_Unused:
 		said = word{evidence: absent, isFinal: outcome.Unused.Confirmed, unused: outcome.Unused}
-		if outcome.Unused.Released {
-			said.evidence = released
-		}
 	}
 	return said
 }

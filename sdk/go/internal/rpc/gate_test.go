@@ -30,7 +30,7 @@ func TestIfNothingListensOnlyAnAnswerOnAnOpenConnectionKeepsTheGateClosed(t *tes
 		} else {
 			s.onHeard(time.Now()) // A proxy that drains passes a call.
 		}
-		permission, _ := c.Gate(&pb.ReserveRequest{}, "", failure)
+		permission, _ := c.Gate(&pb.ReserveRequest{}, failure)
 		check.Equal(t, permission, want)
 	}
 }

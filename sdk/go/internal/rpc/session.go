@@ -107,7 +107,7 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 	// gRPC keeps only the text of this error.
 	var lacksMeans, foundNoListener atomic.Bool
 	dial := func(ctx context.Context, address string) (net.Conn, error) {
-		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+		conn, err := dialName(ctx, address)
 		lacksMeans.CompareAndSwap(false, causedByProcess(err))
 		foundNoListener.Store(isConnectionRefused(err))
 		return conn, err

@@ -22,20 +22,9 @@ const maxFrames = 512
 
 // Work is one call of a protected handler or function.
 type Work struct {
-	Advice  *advice.Log
-	Ended   atomic.Bool
-	Receipt Receipt
-	// Calls has the child keys of a request's outgoing calls, each with whether one of its calls had a *gin.Context.
-	Calls sync.Map
-}
-
-// Receipt says which call of the package receipts has the one receipt of the key.
-type Receipt struct {
-	// Loan is full while a call with a *gin.Context uses the receipt, and Borrowed is set if that has succeeded.
-	Loan     chan struct{}
-	Borrowed atomic.Bool
-	// Claimed is set when a call with any other context begins, and Returned when one has succeeded.
-	Claimed, Returned atomic.Bool
+	Advice *advice.Log
+	// HasReceipt is set while a call of the package receipts runs, and stays set if that succeeds.
+	HasReceipt atomic.Bool
 }
 
 type (
@@ -52,17 +41,16 @@ var (
 
 // Run calls protected work.
 func Run(ctx context.Context, log *advice.Log, call func(context.Context)) {
-	work := &Work{Advice: log, Receipt: Receipt{Loan: make(chan struct{}, 1)}}
+	work := &Work{Advice: log}
 	count(log, 1)
 	defer count(log, -1)
-	defer work.Ended.Store(true)
 	call(context.WithValue(ctx, workKey{}, work))
 }
 
-// Of returns the work of a context, or nil, and whether it was found only through a *gin.Context.
-func Of(ctx context.Context) (work *Work, throughGin bool) {
-	work, _ = Value(ctx, workKey{}).(*Work)
-	return work, work != nil && ctx.Value(workKey{}) == nil
+// Of returns the work of a context, or nil.
+func Of(ctx context.Context) *Work {
+	work, _ := Value(ctx, workKey{}).(*Work)
+	return work
 }
 
 // MarkRequest marks the context of a request that has reached a middleware. Without an execution, it has not lost one.
