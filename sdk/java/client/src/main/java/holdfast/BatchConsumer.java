@@ -26,8 +26,8 @@ import java.util.function.Consumer;
 import java.util.function.Function;
 
 /**
- * Executes the messages of an ordered log, such as the records of a Kafka poll, once each. It reserves their keys
- * together, and then runs them in order until one has to wait. It is safe for all threads.
+ * Executes the messages of an ordered log, such as the records of a Kafka poll, once each. It runs them in order until
+ * one has to wait, and reserves the keys of repeatable ones together. It is safe for all threads.
  *
  * @param <M> the type of a message
  */
@@ -58,6 +58,9 @@ public final class BatchConsumer<M> {
     /** The store's count of attempts includes the grants that were released unused. */
     private final RecentMap<String, Failures> failures = new RecentMap<>(MAX_BLOCKED_KEYS);
 
+    /** Whether the last grant for an endpoint would have been held after a crash. */
+    private final RecentMap<String, Boolean> holding = new RecentMap<>(MAX_BLOCKED_KEYS);
+
     private final int maxFailures;
 
     /** How often the handler has failed for a key, and how it did last. */
@@ -72,7 +75,18 @@ public final class BatchConsumer<M> {
         }
     }
 
-    /** Executes one message. After an exception it is delivered again, and flagged or held when its lease has ended. */
+    /** The handler has failed, and its key is held because the work may have happened. The cause is what it threw. */
+    public static final class HeldException extends RuntimeException {
+        private static final long serialVersionUID = 1;
+
+        private HeldException(Throwable cause) {
+            super("the handler has failed, and its work may have happened. " + NotExecutedException.HELD_ADVICE, cause);
+        }
+    }
+
+    /**
+     * Executes one message. After an exception it is a dead letter, unless it is repeatable or has released its key.
+     */
     @FunctionalInterface
     public interface Handler<M> {
         void handle(M message, Execution execution) throws Exception;
@@ -83,8 +97,8 @@ public final class BatchConsumer<M> {
 
     /**
      * @param identify returns the key and the fingerprint of a message, from the message alone
-     * @param deadLetter takes a message that can never run: {@code identify} threw, or its key has another payload, has
-     *     expired or has too many failed attempts. If it throws, the message is delivered again.
+     * @param deadLetter takes a message that can never run: {@code identify} threw, or its key is held, has another
+     *     payload, has expired or has too many failed attempts. If it throws, the message is delivered again.
      */
     public BatchConsumer(
             HoldfastClient client,
@@ -150,7 +164,7 @@ public final class BatchConsumer<M> {
             inParallel(
                     batch.stream()
                             .skip(done)
-                            .filter(each -> each.reservation != null && keys.add(each.key()))
+                            .filter(each -> each.mayReserveAhead() && keys.add(each.key()))
                             .toList(),
                     each -> each.reserve(hasFailed));
             while (done < batch.size() && batch.get(done).settle()) {
@@ -190,6 +204,8 @@ public final class BatchConsumer<M> {
         if (error instanceof NotExecutedException refused) {
             Outcome outcome = refused.outcome();
             return outcome instanceof Outcome.Mismatch
+                    || outcome instanceof Outcome.OtherCaller
+                    || outcome instanceof Outcome.Unknown
                     || outcome instanceof Outcome.Expired
                     || (outcome instanceof Outcome.Limited limited
                             && limited.limit().equals("attempts"));
@@ -205,6 +221,7 @@ public final class BatchConsumer<M> {
         Store.Reserved reserved;
         Throwable failure;
         boolean hasBegun;
+        boolean isHeldAfterFailure;
 
         Delivery(M message, Envelope handled) {
             this.handled = handled;
@@ -218,6 +235,11 @@ public final class BatchConsumer<M> {
 
         String key() {
             return reservation == null ? "" : reservation.tenant() + " " + reservation.key();
+        }
+
+        /** A crash would otherwise hold every key of the batch, and make dead letters of messages that never began. */
+        boolean mayReserveAhead() {
+            return reservation != null && !holding.get(endpoint()).orElse(!reservation.isRepeatable());
         }
 
         boolean hasUnusedGrant() {
@@ -269,6 +291,10 @@ public final class BatchConsumer<M> {
             return count >= maxFailures ? PAUSE : Duration.ofMillis(Math.min((long) doubled, MAX_PAUSE.toMillis()));
         }
 
+        private String endpoint() {
+            return reservation.isRepeatable() + " " + reservation.tenant() + " " + reservation.endpoint();
+        }
+
         private int failureCount() {
             return failures.get(key()).map(Failures::count).orElse(0);
         }
@@ -286,10 +312,14 @@ public final class BatchConsumer<M> {
             }
             try {
                 return run();
-            } catch (RuntimeException e) {
+            } catch (Throwable thrown) {
+                if (isHeldAfterFailure && !(thrown instanceof InterruptedException)) {
+                    deadLetter.accept(message, new HeldException(thrown));
+                    return true;
+                }
                 // What a handler throws says nothing about its own key, not even the outcome of a job within it.
-                if (hasBegun) {
-                    throw e;
+                if (hasBegun || !(thrown instanceof RuntimeException e)) {
+                    throw thrown;
                 }
                 if (reservation == null || canNeverRun(e)) {
                     deadLetter.accept(message, e);
@@ -329,7 +359,14 @@ public final class BatchConsumer<M> {
             }
             Result result = client.run(reservation, reserved, execution -> {
                 hasBegun = true;
-                handler.handle(message, execution);
+                boolean holds = execution.grant().facts().holds();
+                holding.put(endpoint(), holds);
+                try {
+                    handler.handle(message, execution);
+                } catch (Throwable e) {
+                    isHeldAfterFailure = holds && execution.disposition().orElse(null) != Disposition.RELEASED;
+                    throw e;
+                }
                 return handled;
             });
             if (!hasBegun) {

@@ -6,6 +6,6 @@ public enum Disposition {
     STORED,
     /** Nothing was executed, so the retry runs without a flag. */
     RELEASED,
-    /** The outcome is unknown. When the lease has expired, the policy flags the retry or holds the key. */
+    /** The outcome is unknown. When the lease has expired, the key is held, or a repeatable retry is flagged. */
     LAPSES
 }

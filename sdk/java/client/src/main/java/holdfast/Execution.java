@@ -15,7 +15,6 @@ public final class Execution {
 
     private final Grant grant;
     private final List<Header> requestHeaders;
-    private final boolean mayHaveRunElsewhere;
     private final ExecutionState state = new ExecutionState();
     private volatile Disposition disposition;
 
@@ -27,12 +26,6 @@ public final class Execution {
 
     /** @hidden */
     public Execution(Grant grant, List<Header> requestHeaders) {
-        this(grant, requestHeaders, false);
-    }
-
-    /** @hidden */
-    public Execution(Grant grant, List<Header> requestHeaders, boolean mayHaveRunElsewhere) {
-        this.mayHaveRunElsewhere = mayHaveRunElsewhere;
         this.grant = grant;
         this.requestHeaders = requestHeaders;
     }
@@ -64,7 +57,7 @@ public final class Execution {
 
     /** Whether an earlier attempt may have been executed. If so, look for its effect first. */
     public boolean isPossibleDuplicate() {
-        return grant.facts().isPossibleDuplicate() || state.isRepeated() || mayHaveRunElsewhere;
+        return grant.facts().isPossibleDuplicate() || state.isRepeated();
     }
 
     /** For the target of the effect, which refuses a token below one that it has seen for the key. */

@@ -66,7 +66,8 @@ public final class HoldfastClient implements AutoCloseable {
      *
      * @throws NotExecutedException if the key allows neither
      * @throws StoreException if the key could not be reserved; never after the effect
-     * @throws X what the effect throws. The key then lapses, unless the effect has set {@link Disposition#RELEASED}.
+     * @throws X what the effect throws. The key is then held, unless the reservation is repeatable or the effect has
+     *     set {@link Disposition#RELEASED}.
      */
     public <X extends Throwable> Result run(Reservation reservation, Effect<X> effect) throws X {
         return run(reservation, store.reserve(reservation), effect);
@@ -219,6 +220,8 @@ public final class HoldfastClient implements AutoCloseable {
             }
             leaveUnrecorded(execution);
             throw e;
+        } finally {
+            ThreadContext.ownOrSubmitter().ifPresent(outer -> outer.state().noteReceivedBy(execution.state()));
         }
         if (envelope == null) {
             // The effect has run to its end, and must not run again.

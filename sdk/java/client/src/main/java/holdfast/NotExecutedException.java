@@ -2,6 +2,11 @@ package holdfast;
 
 /** This call neither executed its effect nor found a response. Another one may have executed it: see the outcome. */
 public final class NotExecutedException extends RuntimeException {
+    /** For a key that is held after a failed attempt. */
+    static final String HELD_ADVICE = "The key waits until it is resolved with `holdfast ctl key resolve`. If such an "
+            + "attempt does nothing, say so with releaseFor or Disposition.RELEASED. If the work is safe to repeat, "
+            + "set repeatable in @Idempotent, or withRepeatable(true) in the Reservation";
+
     private static final long serialVersionUID = 1;
 
     private final transient Outcome outcome;
@@ -23,7 +28,7 @@ public final class NotExecutedException extends RuntimeException {
             return ". An earlier call has executed it, and its result is not available: do not repeat it";
         }
         if (outcome instanceof Outcome.Unknown) {
-            return ". An earlier call may have executed it: look for the effect, and resolve the key";
+            return ". An earlier call may have executed it: look for the effect. " + HELD_ADVICE;
         }
         return "";
     }

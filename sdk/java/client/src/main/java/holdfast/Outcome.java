@@ -14,6 +14,9 @@ public sealed interface Outcome {
     /** The key was used for another request. */
     record Mismatch() implements Outcome {}
 
+    /** The key belongs to the credentials or the host name of another request, which may have been executed. */
+    record OtherCaller() implements Outcome {}
+
     /** Another attempt is running. */
     record InProgress(Duration retryAfter) implements Outcome {}
 

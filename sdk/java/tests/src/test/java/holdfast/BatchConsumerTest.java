@@ -41,7 +41,7 @@ class BatchConsumerTest {
 
     @Test
     void aMessageInProgressStopsTheBatchAndFlagsNoOther(HoldfastClient client) throws Exception {
-        Execution other = Jobs.begin(client, job("b"));
+        Execution other = Jobs.begin(client, repeatable("b"));
         assertThat(consume(client, "a", "b", "c")).isOne();
         Jobs.expire(client, other);
         assertThat(consume(client, "a", "b", "c")).isEqualTo(3);
@@ -72,7 +72,7 @@ class BatchConsumerTest {
     void failuresOfHandlerDeadLetterAndStoreCommitNothing(HoldfastClient client) {
         var consumer = new BatchConsumer<String>(
                 client,
-                Jobs::job,
+                BatchConsumerTest::repeatable,
                 (key, execution) -> {
                     throw new NotExecutedException(new Outcome.ReplayUnavailable(200));
                 },
@@ -93,7 +93,7 @@ class BatchConsumerTest {
     void anErrorEndsTheBatchAtItsMessage(HoldfastClient client) {
         var consumer = new BatchConsumer<String>(
                 client,
-                key -> job(failAt("identify", key)),
+                key -> repeatable(failAt("identify", key)),
                 (key, execution) -> effects.add(failAt("handle", key)),
                 (key, error) -> dead.add(failAt("dead letter", key)));
         for (String key : List.of("handle", "identify", "dead letter")) {
@@ -107,7 +107,7 @@ class BatchConsumerTest {
     void aMessageThatKeepsReleasingItsKeyBacksOffAndIsADeadLetterInTheEnd(HoldfastClient client) {
         var consumer = new BatchConsumer<String>(
                 client,
-                Jobs::job,
+                BatchConsumerTest::repeatable,
                 (key, execution) -> execution.setDisposition(Disposition.RELEASED),
                 (key, error) -> dead.add(error.getMessage()));
         assertThat(Stream.generate(() -> consumer.consume(List.of("a")).pause().toSeconds())
@@ -116,6 +116,37 @@ class BatchConsumerTest {
         assertThat(dead).isEmpty();
         assertThat(consumer.consume(List.of("a")).done()).isOne();
         assertThat(dead).containsExactly("the handler has left its key RELEASED");
+    }
+
+    @Test
+    void aFailedMessageIsADeadLetterAtOnceUnlessItHasReleasedItsKey(HoldfastClient client) throws Exception {
+        List<Exception> errors = new ArrayList<>();
+        var consumer = new BatchConsumer<String>(
+                client,
+                Jobs::job,
+                (key, execution) -> {
+                    // A crash here must hold no key whose message has not begun.
+                    assertThat(client.lookup("last")).isEmpty();
+                    execution.setDisposition(key.equals("not-now") ? Disposition.RELEASED : null);
+                    effects.add(failAt("not-now", failAt("fails", key)));
+                },
+                (key, error) -> errors.add(error));
+        Jobs.expire(client, Jobs.begin(client, job("crashed")));
+        assertThat(consumer.consume(List.of("fails", "crashed", "a", "not-now", "last"))
+                        .done())
+                .isEqualTo(3);
+        assertThat(effects).containsExactly("a");
+        assertThat(errors)
+                .hasSize(2)
+                .allSatisfy(error ->
+                        assertThat(error).hasMessageContainingAll("releaseFor", "repeatable", "ctl key resolve"));
+        assertThat(errors.get(0))
+                .isInstanceOf(BatchConsumer.HeldException.class)
+                .hasRootCauseMessage("fails");
+    }
+
+    private static Reservation repeatable(String key) {
+        return job(key).withRepeatable(true);
     }
 
     private static String failAt(String failing, String key) {
@@ -128,7 +159,7 @@ class BatchConsumerTest {
     private int consume(HoldfastClient client, String... keys) {
         return new BatchConsumer<String>(
                         client,
-                        Jobs::job,
+                        BatchConsumerTest::repeatable,
                         (key, execution) -> effects.add(execution.isPossibleDuplicate() ? key + " flagged" : key),
                         (key, error) -> dead.add(key))
                 .consume(List.of(keys))

@@ -4,7 +4,6 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.net.URLEncoder;
 import java.time.Duration;
-import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.Set;
 
@@ -59,11 +58,8 @@ public record Call(
         return new Call(name, rest, body, tenant, key, limit, true);
     }
 
-    /** Turns a Reserve into the question of the gate. With its nonce, the node can tell the call's own grant. */
-    Call asPeek(String ofKey) {
-        Map<String, Object> members = new LinkedHashMap<>(body);
-        members.put("key", ofKey);
-        return new Call("peek", "", members, tenant, ofKey, null);
+    Call asPeek() {
+        return new Call("peek", "", body, tenant, key, null);
     }
 
     /** How long the store may delay its response on purpose. */

@@ -70,8 +70,8 @@ public final class Caller implements AutoCloseable {
         view = new ClusterView(settings.tls() != null, settings.nodes(), settings.elsewhere());
         budget = new RetryBudget(settings.retry());
         overloadBudget = new RetryBudget(settings.retry());
-        transport =
-                new Transport(settings.tls(), settings.connectTimeout(), tasks, new Resolver(InetAddress::getByName));
+        transport = new Transport(
+                settings.tls(), settings.connectTimeout(), tasks, new Resolver(InetAddress::getAllByName));
         questions = new Questions(this, view, settings.retry().attempts());
         recent = new RecentCompletions(this, view, settings.attemptTimeout());
         if (!settings.elsewhere().isEmpty()) {

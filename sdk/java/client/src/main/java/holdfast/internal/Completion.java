@@ -8,7 +8,6 @@ import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 
 /** Reports the outcome of an execution, and retries: one that is not recorded may be executed again. */
@@ -18,9 +17,6 @@ public final class Completion {
     private static final Duration PAUSE = Duration.ofMillis(250);
     /** While the retry budget is used up, so that many pending outcomes do not overload a failing store. */
     private static final Duration LONG_PAUSE = Duration.ofSeconds(5);
-
-    private static final Set<String> ENVELOPE_REFUSALS =
-            Set.of("envelope-too-large", "envelope-invalid", "body-too-large");
 
     private final Store store;
     private final Grant grant;
@@ -42,10 +38,7 @@ public final class Completion {
         this.store = store;
         this.grant = grant;
         this.retention = retention;
-        this.envelope = envelope;
-        if (envelope.body().length > Envelopes.MAX_BODY_BYTES) {
-            dropBody();
-        }
+        this.envelope = Envelopes.withinLimits(envelope);
     }
 
     /** The first call is made in place, which saves a thread. */
@@ -63,13 +56,12 @@ public final class Completion {
         try {
             report.complete(send(limit));
         } catch (StoreException e) {
-            if (ENVELOPE_REFUSALS.contains(e.code()) && unavailable() == null) {
-                // The limits of a node may be lower than those of the policy. The status alone always fits.
+            if (Envelopes.isRefused(envelope, e)) {
                 Warnings.warnOfFailure(
                         "the store refuses a response, so retries will not get it. If it is too large, raise "
                                 + "max_envelope_body_bytes on every node",
                         e);
-                dropBody();
+                envelope = Envelopes.withoutResponse(envelope);
                 attempt(limit);
             } else if ((e.retryAfter().isPresent() || e.isAccessDenied()) && !retryUntil.hasPassed()) {
                 // A token that is replaced in time still delivers the outcome.
@@ -86,9 +78,7 @@ public final class Completion {
     }
 
     private Report send(Deadline limit) {
-        var members =
-                Json.object("status", envelope.status(), "headers", envelope.headers(), "body_base64", envelope.body());
-        Call call = grant.call("complete", "envelope", members, "retention_ms", retention);
+        Call call = grant.call("complete", "envelope", Wire.members(envelope), "retention_ms", retention);
         Instant expiresAt = store.caller().call(call.until(limit), answer -> switch (answer.json()
                 .get("recorded")
                 .text()) {
@@ -101,10 +91,6 @@ public final class Completion {
         }
         Optional<KeyRecord> record = store.lookup(call.tenant(), call.key(), limit);
         return new Report(null, unavailable(), record.flatMap(KeyRecord::replay).orElse(null));
-    }
-
-    private void dropBody() {
-        envelope = Envelopes.statusOnly(envelope.status(), Envelopes.SIZE_EXCEEDED, null);
     }
 
     private String unavailable() {

@@ -2,6 +2,8 @@ package holdfast.internal;
 
 import holdfast.Envelope;
 import holdfast.Header;
+import holdfast.StoreException;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.Set;
@@ -18,14 +20,21 @@ public final class Envelopes {
     public static final String UNAVAILABLE = "holdfast-replay-unavailable";
 
     public static final String BODY_SHA256 = "holdfast-body-sha256";
+    /** The digest of a whole request of which the store has compared only the beginning. */
+    public static final String REQUEST_SHA256 = "holdfast-request-sha256";
+    /** Marks the response of a failure, after which the work may have happened. */
+    public static final Header FAILURE = new Header("holdfast-outcome", "unknown");
+
     public static final Pattern HEADER_NAME = Pattern.compile("[!#$%&'*+.^`|~\\w-]+");
 
+    private static final int MAX_HEADER_LINES = 128;
+    private static final Set<String> REFUSALS = Set.of("envelope-too-large", "envelope-invalid", "body-too-large");
     private static final Pattern HEADER_VALUE = Pattern.compile("[\\t\\x20-\\x7e\\x80-\\xff]*");
     /** They belong to one connection, moment, caller or trace. */
     private static final Set<String> NEVER_STORED = Set.of("""
             b3 connection content-length date keep-alive proxy-authenticate proxy-authorization proxy-connection server
             server-timing set-cookie set-cookie2 te traceparent tracestate trailer transfer-encoding uber-trace-id
-            upgrade www-authenticate x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
+            upgrade x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
             x-cloud-trace-context x-correlation-id x-request-id""".split("\\s"));
 
     private Envelopes() {}
@@ -57,7 +66,39 @@ public final class Envelopes {
         return isValid ? Optional.of(new Envelope(stored.status(), headers, stored.body())) : Optional.empty();
     }
 
-    private static boolean isValid(Header header) {
+    public static Envelope with(Envelope envelope, Header line) {
+        List<Header> lines = new ArrayList<>(envelope.headers());
+        lines.add(line);
+        return new Envelope(envelope.status(), lines, envelope.body());
+    }
+
+    public static boolean isFailure(Envelope stored) {
+        return stored.headers().contains(FAILURE);
+    }
+
+    /** Whether the store may accept the outcome in place of an envelope. A node may have lower limits than a policy. */
+    static boolean isRefused(Envelope envelope, StoreException error) {
+        return REFUSALS.contains(error.code()) && envelope.header(UNAVAILABLE).isEmpty();
+    }
+
+    static Envelope withinLimits(Envelope envelope) {
+        boolean fits =
+                envelope.body().length <= MAX_BODY_BYTES && envelope.headers().size() <= MAX_HEADER_LINES;
+        return fits ? envelope : withoutResponse(envelope);
+    }
+
+    /** The status and the marks alone always fit. */
+    static Envelope withoutResponse(Envelope envelope) {
+        Envelope outcome = statusOnly(envelope.status(), SIZE_EXCEEDED, null);
+        for (Header line : envelope.headers()) {
+            if (line.equals(FAILURE) || line.name().equals(REQUEST_SHA256)) {
+                outcome = with(outcome, line);
+            }
+        }
+        return outcome;
+    }
+
+    public static boolean isValid(Header header) {
         return HEADER_NAME.matcher(header.name()).matches()
                 && HEADER_VALUE.matcher(header.value()).matches();
     }

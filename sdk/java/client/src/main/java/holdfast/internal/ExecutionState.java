@@ -5,6 +5,8 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.WeakHashMap;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /** What the parts of the SDK tell each other about a running execution. It is safe for all threads. */
 public final class ExecutionState {
@@ -13,7 +15,11 @@ public final class ExecutionState {
     /** Weak, since a job may run any number of inner jobs and catch what they throw. */
     private final Set<Throwable> spent = Collections.newSetFromMap(new WeakHashMap<>(2));
 
-    private final ReceiptOwnership receipt = new ReceiptOwnership();
+    private final AtomicBoolean hasReceipt = new AtomicBoolean();
+    /** The error statuses that other services have sent. */
+    private final Set<Integer> received = ConcurrentHashMap.newKeySet(1);
+    /** The default steps of the outgoing calls that run or have succeeded. */
+    private final Set<String> unnamedCalls = ConcurrentHashMap.newKeySet(1);
     /** The steps of outgoing calls, each with whether a task has made its last call. */
     private final RecentMap<String, Boolean> steps = new RecentMap<>(MAX_STEPS);
 
@@ -48,8 +54,43 @@ public final class ExecutionState {
         return expectsRetry;
     }
 
-    public ReceiptOwnership receipt() {
-        return receipt;
+    /** Returns false if another call of {@code transact} runs or has succeeded. */
+    public boolean tryTakeReceipt() {
+        return !hasReceipt.getAndSet(true);
+    }
+
+    /** A stored failure would displace the receipt, with which a worker completes the key. */
+    public boolean hasReceipt() {
+        return hasReceipt.get();
+    }
+
+    /** After a failure the application may call {@code transact} again. */
+    public void returnReceipt() {
+        hasReceipt.set(false);
+    }
+
+    public void noteReceived(int status) {
+        if (status >= 400) {
+            received.add(status);
+        }
+    }
+
+    public void noteReceivedBy(ExecutionState inner) {
+        received.addAll(inner.received);
+    }
+
+    public boolean hasReceived(int status) {
+        return received.contains(status);
+    }
+
+    /** Returns false if another call with this default step runs or has succeeded. */
+    public boolean tryBeginUnnamedCall(String step) {
+        return unnamedCalls.add(step);
+    }
+
+    /** The next call with this step is a retry. */
+    public void failUnnamedCall(String step) {
+        unnamedCalls.remove(step);
     }
 
     /** Notes a call. Returns whether an earlier one had its step, and a task has made one of the two. */

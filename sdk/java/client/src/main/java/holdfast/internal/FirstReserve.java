@@ -2,7 +2,6 @@ package holdfast.internal;
 
 import holdfast.Reservation;
 import holdfast.StoreException;
-import holdfast.internal.Gate.Evidence;
 
 /** The Reserve of a request that has just arrived, and the only way on which such a request fails open. */
 public final class FirstReserve {
@@ -41,26 +40,15 @@ public final class FirstReserve {
         }
     }
 
-    /**
-     * Follows an outage or an overload of a request that fails open.
-     *
-     * @param otherKey must have no record at all; may be null
-     */
-    public Decision passGate(boolean isOverload, String otherKey) {
+    /** Follows an outage or an overload of a request that fails open. */
+    public Decision passGate(boolean isOverload) {
         Deadline since = failing.since(isOverload);
-        Gate.Decision own = new Gate(store.caller(), call.asPeek(call.key()), since, isOverload).decide();
+        Gate.Decision own = new Gate(store.caller(), call.asPeek(), since, isOverload).decide();
         Passage passage = switch (own.evidence()) {
             case BLOCKS -> Passage.CLOSED;
             case OLD -> Passage.UNDECIDED;
-            case REFUSED, SILENT -> Passage.OPEN;
-            case UNUSED, RELEASED ->
-                otherKey == null || hasNoRecord(otherKey, since, isOverload) ? Passage.OPEN : Passage.CLOSED;
+            case REFUSED, SILENT, UNUSED -> Passage.OPEN;
         };
         return new Decision(passage, own.reserved());
-    }
-
-    private boolean hasNoRecord(String key, Deadline since, boolean isOverload) {
-        var gate = new Gate(store.caller(), call.asPeek(key), since, isOverload);
-        return gate.decide().evidence() == Evidence.UNUSED;
     }
 }

@@ -36,8 +36,6 @@ final class Gate {
         /** No node can be heard. */
         SILENT,
         UNUSED,
-        /** The key is unused, and has a record. */
-        RELEASED,
         /** The nodes cannot be asked, so the error of the Reserve decides. */
         OLD,
         /** The key is in use, or a node may have its response. */
@@ -65,13 +63,13 @@ final class Gate {
 
         static Word of(Json json, String epoch) {
             return switch (json.get("outcome").text()) {
-                case "replay", "mismatch" -> {
+                case "replay", "mismatch", "other_caller" -> {
                     var reserved = new Store.Reserved(null, Wire.outcome(json), epoch);
                     yield new Word(new Decision(Evidence.BLOCKS, true, reserved), null);
                 }
                 case "unused" -> {
-                    Evidence evidence = json.get("released").bool() ? Evidence.RELEASED : Evidence.UNUSED;
-                    var decision = new Decision(evidence, json.get("confirmed").bool(), null);
+                    var decision =
+                            new Decision(Evidence.UNUSED, json.get("confirmed").bool(), null);
                     yield new Word(decision, json.get("healthy").bool());
                 }
                 default -> new Word(new Decision(Evidence.BLOCKS, true, null), null);

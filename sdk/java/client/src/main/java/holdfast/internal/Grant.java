@@ -47,7 +47,7 @@ public final class Grant {
     private volatile Future<?> renewal;
     private volatile boolean isFinished;
 
-    /** What the store states about a grant. */
+    /** What the store states about a grant. With {@code holds}, no retry follows an attempt without an outcome. */
     public record Facts(
             String tenant,
             String key,
@@ -55,6 +55,7 @@ public final class Grant {
             FencingToken fencing,
             int attempt,
             boolean isPossibleDuplicate,
+            boolean holds,
             Optional<Checkpoint> checkpoint) {}
 
     Grant(Store store, Call call, Caller.Answer answer, Duration retention, Duration workLimit) {
@@ -72,6 +73,7 @@ public final class Grant {
                         fencing.get("epoch").unsigned(), fencing.get("sequence").unsigned()),
                 json.get("attempt").integer(),
                 json.get("possible_duplicate").bool(),
+                Boolean.TRUE.equals(json.get("holds").value()),
                 Wire.checkpoint(json));
         lease = json.get("lease_ms").duration();
         finishBy = answer.sentAt().plus(json.get("finish_within_ms").duration());
@@ -126,14 +128,30 @@ public final class Grant {
 
     /** States that nothing was executed. Returns whether the store has confirmed that; otherwise the lease expires. */
     public boolean release(Deadline limit) {
+        return release(null, null, limit);
+    }
+
+    /** Like {@link #release(Deadline)}, and the store keeps the refusal for the retries of one caller. */
+    public boolean release(Envelope refusal, Requester requester, Deadline limit) {
+        Call call = refusal == null
+                ? call("release")
+                : call(
+                        "release",
+                        "refusal",
+                        Wire.members(Envelopes.withinLimits(refusal)),
+                        "caller",
+                        requester.digest());
         try {
-            return store.caller().call(call("release").until(limit), answer -> {
+            return store.caller().call(call.until(limit), answer -> {
                 if (lostReserve != null && Withdrawals.followsRelease(answer)) {
                     store.withdraw(lostReserve);
                 }
                 return Wire.isCurrent(answer);
             });
         } catch (StoreException e) {
+            if (refusal != null && Envelopes.isRefused(refusal, e)) {
+                return release(Envelopes.withoutResponse(refusal), requester, limit);
+            }
             Tasks.LOG.log(Level.WARNING, "a key was not released: {0}", e.getMessage());
             return false;
         } finally {

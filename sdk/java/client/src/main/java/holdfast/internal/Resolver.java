@@ -4,6 +4,9 @@ import java.io.IOException;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.time.Duration;
+import java.util.Arrays;
+import java.util.Comparator;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
@@ -18,36 +21,45 @@ final class Resolver {
     private static final Duration FAILURES_CACHED = Duration.ofSeconds(10);
 
     private final Lookup lookup;
-    private final Map<String, CompletableFuture<InetAddress>> running = new ConcurrentHashMap<>();
+    private final Map<String, CompletableFuture<InetAddress[]>> running = new ConcurrentHashMap<>();
+    private final Map<String, InetAddress> lastReached = new ConcurrentHashMap<>();
     private volatile Deadline shortageUntil = Deadline.now();
 
     interface Lookup {
-        InetAddress find(String host) throws UnknownHostException;
+        InetAddress[] find(String host) throws UnknownHostException;
     }
 
     Resolver(Lookup lookup) {
         this.lookup = lookup;
     }
 
-    InetAddress resolve(String host, Deadline deadline) throws IOException {
-        CompletableFuture<InetAddress> address = running.computeIfAbsent(host, this::begin);
+    /** The address that was reached last comes first, so that a silent one delays only one connection. */
+    List<InetAddress> resolve(String host, Deadline deadline) throws IOException {
+        CompletableFuture<InetAddress[]> address = running.computeIfAbsent(host, this::begin);
         if (!Tasks.await(address, deadline)) {
             throw new UnknownHostException(host + " was not resolved in time");
         }
         try {
-            return address.join();
+            InetAddress reached = lastReached.get(host);
+            return Arrays.stream(address.join())
+                    .sorted(Comparator.comparing(each -> !each.equals(reached)))
+                    .toList();
         } catch (CompletionException e) {
             throw new IOException(e.getCause());
         }
     }
 
-    private CompletableFuture<InetAddress> begin(String host) {
+    void noteReached(String host, InetAddress address) {
+        lastReached.put(host, address);
+    }
+
+    private CompletableFuture<InetAddress[]> begin(String host) {
         return CompletableFuture.supplyAsync(
                 () -> find(host),
                 task -> Tasks.daemons("holdfast-resolver").newThread(task).start());
     }
 
-    private InetAddress find(String host) {
+    private InetAddress[] find(String host) {
         try {
             return lookup.find(host);
         } catch (UnknownHostException e) {

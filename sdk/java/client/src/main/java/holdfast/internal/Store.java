@@ -73,6 +73,13 @@ public final class Store {
         Call call = Call.onKey("reserve", owner, reservation.key(), "nonce", nonce(), "wait_ms", reservation.waitFor());
         call.body().putAll(Json.object("endpoint", reservation.endpoint(), "lease_ms", reservation.lease()));
         call.body().putAll(Json.object("client_version", product.isEmpty() ? clientVersion : product));
+        if (reservation.isRepeatable()) {
+            call.body().put("repeatable", true);
+        }
+        Requester requester = reservation.requester();
+        if (requester != null) {
+            call.body().putAll(Json.object("caller", requester.digest(), "shared", requester.isShared()));
+        }
         call.body().putAll(describe(reservation.fingerprint()));
         return call;
     }

@@ -7,15 +7,18 @@ import java.io.InputStream;
 import java.io.OutputStream;
 import java.lang.System.Logger.Level;
 import java.net.BindException;
+import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.net.SocketOption;
+import java.net.SocketTimeoutException;
 import java.net.URI;
 import java.nio.ByteBuffer;
 import java.nio.channels.SocketChannel;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
+import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
@@ -224,7 +227,9 @@ final class Transport implements AutoCloseable {
     /** A connection to a node, with TLS if the client has it. */
     final class Connection {
         final URI node;
-        final SocketChannel channel;
+        /** A channel is closed by a connect that fails, so each address gets another. */
+        volatile SocketChannel channel;
+
         final Deadline openedAt = Deadline.now();
         volatile boolean isOutdated;
         InputStream in;
@@ -248,7 +253,56 @@ final class Transport implements AutoCloseable {
             String host = authority.substring(0, authority.lastIndexOf(':'));
             int port = Integer.parseInt(authority.substring(host.length() + 1));
             // First, or a deadline that has just closed the channel would hide a lookup that hangs.
-            var address = new InetSocketAddress(resolver.resolve(host, deadline), port);
+            List<InetAddress> addresses = resolver.resolve(host, deadline);
+            resolver.noteReached(host, connectToAny(addresses, port, deadline));
+            Socket socket = channel.socket();
+            if (tls != null) {
+                var secure = (SSLSocket) tls.get().getSocketFactory().createSocket(socket, host, port, true);
+                SSLParameters parameters = secure.getSSLParameters();
+                parameters.setEndpointIdentificationAlgorithm("HTTPS");
+                secure.setSSLParameters(parameters);
+                secure.setSoTimeout(millis(connectTimeout));
+                secure.startHandshake();
+                secure.setSoTimeout(0);
+                socket = secure;
+            }
+            in = new BufferedInputStream(socket.getInputStream());
+            out = socket.getOutputStream();
+        }
+
+        /**
+         * Gives every address its share of the time. A silent one would otherwise make a store that works look gone,
+         * and an endpoint that fails open would run completed keys again.
+         */
+        private InetAddress connectToAny(List<InetAddress> addresses, int port, Deadline deadline) throws IOException {
+            Deadline end = deadline.orEarlier(Deadline.in(connectTimeout));
+            IOException failure = null;
+            for (int left = addresses.size(); ; left--) {
+                InetAddress address = addresses.get(addresses.size() - left);
+                try {
+                    connectTo(
+                            new InetSocketAddress(address, port),
+                            end.remaining().dividedBy(left));
+                    return address;
+                } catch (IOException e) {
+                    // A refusal says that the node is dead, which it need not be if another address is silent.
+                    boolean saysMore = OwnErrors.isOwn(e) || e instanceof SocketTimeoutException;
+                    failure = failure == null || (saysMore && !OwnErrors.isOwn(failure)) ? e : failure;
+                }
+                channel.close();
+                if (left == 1) {
+                    throw failure;
+                }
+                channel = OwnErrors.openSocket();
+                // An alarm may have closed the earlier channel.
+                if (!open.contains(this)) {
+                    channel.close();
+                    throw failure;
+                }
+            }
+        }
+
+        private void connectTo(InetSocketAddress address, Duration limit) throws IOException {
             Socket socket = channel.socket();
             socket.setTcpNoDelay(true);
             socket.setKeepAlive(true);
@@ -258,24 +312,16 @@ final class Transport implements AutoCloseable {
                     setKeepalive(option);
                 }
             }
-            int timeoutMs = (int) Math.min(Math.max(connectTimeout.toMillis(), 1), Integer.MAX_VALUE);
             try {
-                socket.connect(address, timeoutMs);
+                socket.connect(address, millis(limit));
             } catch (BindException e) {
                 throw OwnErrors.ofBind(e, address);
             }
-            if (tls != null) {
-                var secure = (SSLSocket) tls.get().getSocketFactory().createSocket(socket, host, port, true);
-                SSLParameters parameters = secure.getSSLParameters();
-                parameters.setEndpointIdentificationAlgorithm("HTTPS");
-                secure.setSSLParameters(parameters);
-                secure.setSoTimeout(timeoutMs);
-                secure.startHandshake();
-                secure.setSoTimeout(0);
-                socket = secure;
-            }
-            in = new BufferedInputStream(socket.getInputStream());
-            out = socket.getOutputStream();
+        }
+
+        /** Rounds up, so that a timeout does not come before its deadline. */
+        private static int millis(Duration timeout) {
+            return (int) Math.min(timeout.toMillis() + 1, Integer.MAX_VALUE);
         }
 
         private <T> void setKeepalive(SocketOption<T> option) throws IOException {

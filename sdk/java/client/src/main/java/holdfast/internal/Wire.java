@@ -11,6 +11,7 @@ import holdfast.Outcome;
 import holdfast.StoreException;
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
@@ -29,6 +30,7 @@ public final class Wire {
         return switch (json.get("outcome").text()) {
             case "replay" -> replay(json);
             case "mismatch" -> new Outcome.Mismatch();
+            case "other_caller" -> new Outcome.OtherCaller();
             case "in_progress" -> new Outcome.InProgress(retryAfter.duration());
             case "outcome_unknown" -> new Outcome.Unknown(json.get("attempt").integer());
             case "in_doubt" -> new Outcome.InDoubt(retryAfter.duration());
@@ -86,6 +88,10 @@ public final class Wire {
                 json.get("status").integer(),
                 headers(json.get("headers")),
                 json.get("body_base64").bytes());
+    }
+
+    static Map<String, Object> members(Envelope envelope) {
+        return Json.object("status", envelope.status(), "headers", envelope.headers(), "body_base64", envelope.body());
     }
 
     public static List<Header> headers(Json json) {

@@ -85,20 +85,7 @@ final class ReceiptRow {
     /** Finds the receipt of this attempt. PostgreSQL may turn a COMMIT into a rollback, which JDBC does not report. */
     private static final String IS_COMMITTED = """
             SELECT 1 FROM holdfast_receipts WHERE (tenant, key, fingerprint) = (?, ?, ?) AND status IS NOT NULL
-            AND (split_part(origin, ' ', 1), epoch, sequence) = (?, ?::numeric, ?::numeric)""";
-
-    /** The origin of a receipt is never compared, so it can carry the mark. */
-    private static final String MARK_BORROWED = """
-            INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
-            VALUES (?, ?, ?, ?, ?::numeric, ?::numeric) ON CONFLICT (tenant, key, fingerprint) DO UPDATE
-            SET origin = r.origin || ' borrowed' RETURNING 1""";
-
-    /** Turns a borrowed receipt into a fence with the same token. */
-    private static final String RECLAIM = """
-            INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
-            VALUES (?, ?, ?, ?, ?::numeric, ?::numeric) ON CONFLICT (tenant, key, fingerprint) DO UPDATE
-            SET origin = left(r.origin, -9), status = NULL, headers = NULL, body = NULL
-            WHERE right(r.origin, 9) = ' borrowed' RETURNING 1""";
+            AND (origin, epoch, sequence) = (?, ?::numeric, ?::numeric)""";
 
     /** Ends the sessions that work on the same row, except those with a later token of the same origin. */
     private static final String TERMINATE = """
@@ -112,24 +99,10 @@ final class ReceiptRow {
     /** The name of its transactions: 23 characters for the row, 8 for the origin, 32 for the fencing token. */
     private final String label;
 
-    private final Role role;
     private boolean hasEnded;
     private boolean isWritten;
 
-    /** How a call has come to the receipt: see {@link holdfast.internal.ReceiptOwnership}. */
-    enum Role {
-        OWNER,
-        BORROWER,
-        /** Its fence removes a borrowed receipt, which is that of other work. */
-        OWNER_AFTER_LOAN
-    }
-
     ReceiptRow(Transactions transactions, Grant.Facts grant) {
-        this(transactions, grant, Role.OWNER);
-    }
-
-    ReceiptRow(Transactions transactions, Grant.Facts grant, Role role) {
-        this.role = role;
         this.transactions = transactions;
         TokenClaims claims = TokenClaims.parse(grant.token());
         long epoch = grant.fencing().epoch();
@@ -203,9 +176,6 @@ final class ReceiptRow {
             hasEnded = true;
             throw new IllegalStateException(ENDED);
         }
-        if (role == Role.BORROWER) {
-            query(connection, MARK_BORROWED, values.toArray());
-        }
         isWritten = true;
     }
 
@@ -244,9 +214,6 @@ final class ReceiptRow {
 
     private boolean lock(Connection connection, String statement) throws SQLException {
         String ownTimeout = query(connection, LABEL, label).get(0);
-        if (role == Role.OWNER_AFTER_LOAN && statement.equals(LOCK)) {
-            query(connection, RECLAIM, values.toArray());
-        }
         return !query(connection, statement, valuesAnd(ownTimeout)).isEmpty();
     }
 

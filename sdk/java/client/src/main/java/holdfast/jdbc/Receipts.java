@@ -6,10 +6,8 @@ import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.internal.Envelopes;
-import holdfast.internal.ReceiptOwnership;
 import holdfast.internal.ThreadContext;
 import holdfast.internal.Warnings;
-import holdfast.jdbc.ReceiptRow.Role;
 import java.sql.Connection;
 import java.sql.SQLException;
 
@@ -45,50 +43,37 @@ public final class Receipts {
      *     Spring's executors, the null of {@code Execution.current().orElse(null)} stands for the execution that has
      *     submitted it.
      * @throws FencedException if this attempt is outdated
+     * @throws IllegalStateException if another call of this execution runs or has returned
      */
     public Envelope transact(Execution execution, Transactions.Work<Envelope> work) throws SQLException {
         if (execution == null) {
             return withoutExecution(work);
         }
-        ReceiptOwnership ownership = execution.state().receipt();
-        if (!ownership.tryClaim(execution.remaining())) {
-            execution.setDisposition(Disposition.LAPSES);
+        if (!execution.state().tryTakeReceipt()) {
             throw new IllegalStateException(
-                    "a key has one transaction, and that of a task does not end: use transact only once");
+                    "a key has one transaction, and this is the second: move its writes into the first");
         }
-        if (ownership.wasBorrowed()) {
-            Warnings.warnWithStack("a transaction in an executor loses its receipt to this one, and a failure between "
-                    + "them can complete the key without this one: use transact for only one of them");
+        try {
+            return withReceipt(execution, work);
+        } catch (Throwable e) {
+            execution.state().returnReceipt();
+            throw e;
         }
-        Envelope receipt = withReceipt(execution, ownership.wasBorrowed() ? Role.OWNER_AFTER_LOAN : Role.OWNER, work);
-        if (ownership.countResponse() > 1) {
-            Warnings.warnWithStack("a second transaction of a request or job gets the receipt of the first, "
-                    + "and its work is not called");
-        }
-        return receipt;
     }
 
     private Envelope withoutExecution(Transactions.Work<Envelope> work) throws SQLException {
         Execution submitter = ThreadContext.wanted().orElse(null);
-        if (submitter == null
-                || submitter.grant().isFinished()
-                || !submitter.state().receipt().tryBorrow()) {
+        if (submitter == null || submitter.grant().isFinished()) {
             ThreadContext.warnIfLost("transact writes no receipt");
             return transactions.run(work);
         }
-        Envelope receipt = null;
-        try {
-            receipt = withReceipt(submitter, Role.BORROWER, work);
-            return receipt;
-        } finally {
-            submitter.state().receipt().endLoan(receipt != null);
-        }
+        return transact(submitter, work);
     }
 
-    private Envelope withReceipt(Execution execution, Role role, Transactions.Work<Envelope> work) throws SQLException {
-        var row = new ReceiptRow(transactions, execution.grant().facts(), role);
+    private Envelope withReceipt(Execution execution, Transactions.Work<Envelope> work) throws SQLException {
+        var row = new ReceiptRow(transactions, execution.grant().facts());
         try {
-            Envelope receipt = execution.isPossibleDuplicate() || role == Role.OWNER_AFTER_LOAN ? row.fence() : null;
+            Envelope receipt = execution.isPossibleDuplicate() ? row.fence() : null;
             if (receipt == null) {
                 receipt = row.execute(connection -> execute(connection, row, execution, work));
             }

@@ -21,25 +21,30 @@ final class Admission {
 
     private Admission() {}
 
-    static boolean usesKey(Head head, Rules rules) {
-        return rules.stage() != Stage.OFF && rules.options().methods.contains(head.method());
+    /** Is also true for any other write that has a key in its header: its caller believes that it may retry. */
+    static boolean usesKey(Head head, Rules rules, KeySource source) {
+        if (rules.stage() == Stage.OFF) {
+            return false;
+        }
+        return rules.options().methods.contains(head.method())
+                || (!Head.SAFE_METHODS.contains(head.method())
+                        && (source == null ? !head.values(rules.keyHeader()).isEmpty() : source.hasKeyHeader(head)));
     }
 
     /** Returns the key to protect a request by, or null if it passes. Without a source, the profile has the header. */
     static SentKey admit(Head head, Rules rules, KeySource source, byte[] body, Instant now) throws Refusal {
-        if (!usesKey(head, rules)) {
-            // Other profiles ignore a key on such a request.
-            if (rules.isOasis()
-                    && rules.stage() != Stage.OFF
-                    && !Head.SAFE_METHODS.contains(head.method())
-                    && !head.values(rules.keyHeader()).isEmpty()) {
-                throw Refusal.unsupported();
-            }
+        if (!usesKey(head, rules, source)) {
             return null;
         }
         SentKey key = source == null
                 ? SentKey.ofHeader(head, rules.keyHeader())
                 : source.read(head, body, rules.maxRequestBytes());
+        if (key == SentKey.NO_EVENT) {
+            if (rules.isWebhook()) {
+                return null;
+            }
+            key = null;
+        }
         if (source == null && rules.isOasis()) {
             checkFirstSent(head.values(FIRST_SENT), key != null, rules, now);
         }

@@ -11,7 +11,9 @@ import holdfast.Outcome;
 import holdfast.Reservation;
 import holdfast.StoreException;
 import holdfast.internal.Bytes;
+import holdfast.internal.Deadline;
 import holdfast.internal.Envelopes;
+import holdfast.internal.Requester;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
 import holdfast.internal.TrafficCounts;
@@ -61,12 +63,18 @@ final class Arrival {
         options = shared.options();
         head = Head.of(request);
         tenant = options.tenant.apply(request);
-        endpoint = options.endpoint.apply(request);
+        String named = options.endpoint.apply(request);
+        endpoint = named == null ? Head.endpointName(head.method(), request.getRequestURI()) : named;
         source = options.keySource.apply(request);
-        boolean needsContract = tenant != null
-                && options.stage != Stage.OFF
-                && (options.methods.contains(head.method()) || options.profile == Profile.OASIS);
-        rules = needsContract ? fetchRules() : Rules.of(options, Contract.UNKNOWN, source);
+        if (source instanceof Webhook && named == null) {
+            throw new IllegalStateException(
+                    "a signed webhook has no endpoint: give it a name that no other receiver of "
+                            + "the tenant has. One that is in use keeps its present name, '" + endpoint
+                            + "', so that earlier events stay known");
+        }
+        Rules unfetched = Rules.of(options, Contract.UNKNOWN, source);
+        boolean needsContract = tenant != null && Admission.usesKey(head, unfetched, source);
+        rules = needsContract ? fetchRules() : unfetched;
         if (needsContract) {
             shared.checks().checkContextPath(request, tenant, endpoint);
         }
@@ -94,16 +102,15 @@ final class Arrival {
             verify();
             SentKey key = readKey();
             if (key == null) {
-                shared.checks().checkMethod(head, endpoint, rules, source);
-                verdict.report(Admission.usesKey(head, rules) ? "no-key" : "passed");
+                verdict.report(Admission.usesKey(head, rules, source) ? "no-key" : "passed");
                 return true;
             }
             String scope = scope();
             Reservation reservation = reservation(key, scope);
             if (!verdict.isObserved()) {
-                return joinsOuterFilter(reservation) || protect(reservation, scope, key);
+                return joinsOuterFilter(reservation) || protect(reservation, key);
             }
-            var shadow = new Shadow(shared, rules, verdict, body.progress());
+            var shadow = new Shadow(shared, rules, verdict, body.progress(), head);
             exchange.observeWith(shadow);
             shadow.begin(reservation, head.client(rules.contract()));
             return true;
@@ -138,7 +145,7 @@ final class Arrival {
     }
 
     private SentKey readKey() throws Refusal {
-        boolean usesKey = Admission.usesKey(head, rules);
+        boolean usesKey = Admission.usesKey(head, rules, source);
         boolean isObserved = rules.stage() == Stage.OBSERVE;
         try {
             boolean needsBody =
@@ -158,7 +165,9 @@ final class Arrival {
 
     private void count(SentKey key, boolean hasKey, boolean isObserved) {
         boolean isCounted = options.reportsTraffic
-                && (options.methods.contains(head.method()) || CHANGING_METHODS.contains(head.method()));
+                && (options.methods.contains(head.method())
+                        || CHANGING_METHODS.contains(head.method())
+                        || Admission.usesKey(head, rules, source));
         TrafficCounts counts = isCounted ? shared.store().traffic().counts() : null;
         var counted = new TrafficCounts.Source(tenant == null ? "" : tenant, endpoint, head.client(rules.contract()));
         verdict = new Verdict(shared.store().caller(), counts, counted, isObserved);
@@ -179,15 +188,12 @@ final class Arrival {
         }
     }
 
-    /** Returns null if callers share the key. */
+    /** Returns null if the key has no scope. */
     private String scope() throws Refusal {
         boolean needsScope = options.needsScope.test(request);
         String scope = needsScope ? options.scope.apply(request) : null;
         if (tenant == null || (needsScope && (scope == null || scope.isEmpty()))) {
             throw Refusal.tenantMissing();
-        }
-        if (!needsScope && !options.hasChosenSharing && !rules.isWebhook()) {
-            shared.checks().checkAnonymous(head, endpoint, rules.contract());
         }
         if (rules.isWebhook()) {
             // A sender delivers one event to several endpoints, and each has to run.
@@ -206,7 +212,23 @@ final class Arrival {
                 options.lease,
                 rules.retention(),
                 options.waitFor,
-                options.workLimit);
+                options.workLimit,
+                options.isRepeatable,
+                requester(key, scope != null));
+    }
+
+    /** Returns null if the key belongs to nobody. */
+    private Requester requester(String key, boolean hasScope) {
+        if (rules.isUnverified()) {
+            return null;
+        }
+        // A container or a filter in front may have moved Host, X-Forwarded-Host or the authority of HTTP/2 there.
+        String host = Requester.hostName(head.headers(), request.getServerName());
+        // The headers of a delivery differ between its tries. The host name tells receivers with one endpoint name
+        // apart.
+        return rules.isWebhook()
+                ? Requester.of(key, host, "", options.sharesKeys)
+                : Requester.of(key, host, Requester.credentials(head.headers()), options.sharesKeys || hasScope);
     }
 
     private Fingerprint fingerprint() throws Refusal {
@@ -233,35 +255,33 @@ final class Arrival {
         return outer != null;
     }
 
-    private boolean protect(Reservation reservation, String scope, SentKey key) throws Refusal, IOException {
-        FailOpen failOpen = failOpen(reservation, scope, key);
-        Receivers.Own own;
-        try {
-            own = findOwn(reservation, failOpen.reserve(), scope, key);
-        } catch (StoreException e) {
-            return withoutOutcome(
-                    e,
-                    failOpen.mayRunAfter(e),
-                    new Redirects(shared.store(), reservation, head, rules),
-                    new Marks(rules, key.line(), null));
+    private boolean protect(Reservation reservation, SentKey key) throws Refusal, IOException {
+        if (isPartial) {
+            body.hashWhole();
         }
-        var redirects = new Redirects(shared.store(), own.reservation(), head, rules);
-        Store.Reserved reserved = own.reserved();
+        var failOpen =
+                new FailOpen(shared.store(), reservation, verdict.source().product(), rules);
+        var redirects = new Redirects(shared.store(), reservation, head, rules);
+        Store.Reserved reserved;
+        try {
+            reserved = failOpen.reserve();
+        } catch (StoreException e) {
+            return withoutOutcome(e, failOpen.mayRunAfter(e), redirects, new Marks(rules, key.line(), null));
+        }
         epoch = reserved.epoch();
-        cookies = new Cookies(shared.store(), own.reservation(), head, endpoint, rules, shared.checks());
+        cookies = new Cookies(shared.store(), reservation, head, endpoint, rules, shared.checks());
         var marks = new Marks(rules, key.line(), epoch);
         if (reserved.outcome() instanceof Outcome.Replay stored) {
             replay(stored, marks);
         } else if (reserved.outcome() instanceof Outcome.Mismatch) {
             boolean isMessage = GrpcWeb.isRequest(head.headers());
             replay(redirects.recall(isMessage ? Refusal.messageReused() : Refusal.of(reserved.outcome())), marks);
+        } else if (reserved.outcome() instanceof Outcome.OtherCaller) {
+            replay(redirects.recall(Refusal.of(reserved.outcome())), marks);
         } else if (reserved.grant() == null) {
             throw Refusal.of(reserved.outcome());
         } else if (reserved.grant().start()) {
-            if (own.mayHaveRunElsewhere()) {
-                shared.checks().reportOtherReceiver(endpoint);
-            }
-            var execution = new Execution(reserved.grant(), head.headers(), own.mayHaveRunElsewhere());
+            var execution = new Execution(reserved.grant(), head.headers());
             var attempt = new Attempt(execution, marks, verdict, redirects, isPartial);
             attempt.follow(body);
             Tasks tasks = shared.store().caller().tasks();
@@ -272,33 +292,6 @@ final class Arrival {
             throw Refusal.storeUnavailable("the grant arrived after its start deadline", Duration.ZERO);
         }
         return false;
-    }
-
-    private FailOpen failOpen(Reservation reservation, String scope, SentKey key) {
-        String product = verdict.source().product();
-        if (!(source instanceof Webhook)) {
-            return new FailOpen(shared.store(), reservation, product, rules, null);
-        }
-        // No receiver waits before it knows that the running attempt is its own.
-        Reservation immediate = reservation.withWaitFor(Duration.ZERO);
-        return new FailOpen(shared.store(), immediate, product, rules, Receivers.key(scope, key.key(), 2));
-    }
-
-    private Receivers.Own findOwn(Reservation reservation, Store.Reserved first, String scope, SentKey key)
-            throws Refusal {
-        if (!(source instanceof Webhook webhook)) {
-            return new Receivers.Own(reservation, first, false);
-        }
-        var mark = ReceiverMark.of(webhook, host(), request.getRequestURI(), key.key());
-        return new Receivers(shared, rules, mark, verdict.source().product())
-                .findOwn(reservation, first, scope, key.key());
-    }
-
-    /** Under HTTP/2 a container shows the authority only in its parts. */
-    private String host() {
-        int port = request.getServerPort();
-        return Header.first(head.headers(), "host")
-                .orElseGet(() -> request.getServerName() + (port == (request.isSecure() ? 443 : 80) ? "" : ":" + port));
     }
 
     private boolean withoutOutcome(StoreException error, boolean mayRun, Redirects redirects, Marks marks)
@@ -318,6 +311,10 @@ final class Arrival {
     }
 
     private void replay(Outcome.Replay stored, Marks marks) throws Refusal, IOException {
+        String first = stored.envelope().header(Envelopes.REQUEST_SHA256).orElse(null);
+        if (isPartial && first != null && !first.equals(body.drain(Deadline.in(options.workLimit)))) {
+            throw Refusal.of(new Outcome.Mismatch());
+        }
         String unavailable = stored.envelope().header(Envelopes.UNAVAILABLE).orElse(null);
         // The sender of a webhook needs only the status, and would repeat a refused delivery for days.
         Envelope envelope =
@@ -331,11 +328,10 @@ final class Arrival {
         }
         try {
             verdict.replayed(stored);
-            marks.set(response, "replayed", stored.expiresAt(), unavailable);
             if (cookies != null) {
                 cookies.replay(stored.envelope(), response);
             }
-            Responses.send(response, envelope);
+            Responses.send(response, envelope, () -> marks.setReplayed(response, stored));
         } finally {
             memory.free();
         }

@@ -1,6 +1,5 @@
 package holdfast.servlet;
 
-import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.Header;
@@ -13,6 +12,7 @@ import holdfast.internal.Grant;
 import jakarta.servlet.http.HttpServletResponse;
 import java.time.Duration;
 import java.util.List;
+import java.util.function.Supplier;
 
 /** A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse. */
 final class Attempt {
@@ -26,7 +26,7 @@ final class Attempt {
     private volatile boolean isOutlived;
     private volatile boolean hasFailed;
     private volatile BodyProgress progress = new BodyProgress();
-    private volatile Integer grpcStatus;
+    private volatile Supplier<String> requestSha256 = () -> null;
 
     Attempt(Execution execution, Marks marks, Verdict verdict, Redirects redirects, boolean isPartial) {
         this.execution = execution;
@@ -53,6 +53,7 @@ final class Attempt {
     /** A response to a body that has broken off must not be stored. */
     void follow(BufferedBody body) {
         progress = body.progress();
+        requestSha256 = body::wholeSha256;
     }
 
     /** The request has timed out or broken while its work may go on, so no later response says what was executed. */
@@ -65,13 +66,22 @@ final class Attempt {
         hasFailed = true;
     }
 
-    /** A status of gRPC-Web decides in place of the HTTP status. Null leaves it to that. */
-    void setGrpcStatus(Integer status) {
-        grpcStatus = status;
+    Ending ending(Answer answer) {
+        if (isOutlived) {
+            return Ending.LAPSES;
+        }
+        if (hasFailed) {
+            return endingOfException();
+        }
+        return execution.disposition().map(Ending::of).orElseGet(() -> endingOfResponse(answer));
     }
 
-    boolean stores(int status) {
-        return ending(status) == Ending.STORED;
+    Ending endingOfException() {
+        boolean isStored = rules.storesException()
+                && !isOutlived
+                && !progress.spoils(500)
+                && execution.disposition().isEmpty();
+        return isStored && !execution.state().hasReceipt() ? Ending.STORED_FAILURE : Ending.LAPSES;
     }
 
     /** A request that was compared only in part must not get the response of another with the same beginning. */
@@ -89,9 +99,12 @@ final class Attempt {
     }
 
     /** The report has another execution's response only if that can be replayed. */
-    Completion.Report record(Envelope stored, Cookies cookies) {
+    Completion.Report record(Ending ending, Envelope response, Cookies cookies) {
         Deadline limit = Deadline.in(rules.options().recordLimit);
-        Completion.Report report = execution.grant().complete(stored, limit);
+        Envelope stored = withRequestDigest(response);
+        Completion.Report report = execution
+                .grant()
+                .complete(ending == Ending.STORED_FAILURE ? Envelopes.with(stored, Envelopes.FAILURE) : stored, limit);
         Outcome.Replay first = report.first() == null ? null : cookies.reveal(report.first(), limit);
         if (first != null && Envelopes.replayable(first.envelope()).isPresent()) {
             verdict.replayed(first);
@@ -101,10 +114,21 @@ final class Attempt {
         return new Completion.Report(report.expiresAt(), report.unavailable(), null);
     }
 
-    /** Ends the execution without a record, and marks the response unless that is null. */
-    void giveUp(int status, List<Header> headers, HttpServletResponse response) {
+    /** Ends the execution with a response that is final only for its caller. Returns the verdict. */
+    String refuse(Envelope response) {
         Deadline limit = Deadline.in(rules.options().recordLimit);
-        boolean isReleased = end(ending(status), limit);
+        boolean isReleased = execution
+                .grant()
+                .release(withRequestDigest(response), redirects.reservation().requester(), limit);
+        String status = isReleased ? "released" : "unknown";
+        verdict.report(status);
+        return status;
+    }
+
+    /** Ends the execution without a record, and marks the response unless that is null. */
+    void giveUp(Ending ending, int status, List<Header> headers, HttpServletResponse response) {
+        Deadline limit = Deadline.in(rules.options().recordLimit);
+        boolean isReleased = end(ending, limit);
         verdict.report(isReleased ? "released" : "unknown");
         if (response == null) {
             return;
@@ -116,43 +140,37 @@ final class Attempt {
     }
 
     /** The application has failed without a response. Whatever it stated before, the policy decides. */
-    void die(boolean workMayContinue) {
-        end(workMayContinue ? Ending.LAPSES : endingAfterRefusal(), Deadline.in(rules.options().recordLimit));
+    void die() {
+        execution.grant().lapse();
         verdict.report("died");
     }
 
     /** Returns whether a retry can run at once. */
     private boolean end(Ending ending, Deadline limit) {
         Grant grant = execution.grant();
-        boolean regrants = rules.contract().regrants();
+        boolean regrants = rules.regrants() && !grant.facts().holds();
         return switch (ending) {
             case RELEASED -> grant.release(limit);
             case FAILED -> grant.lapseNow(regrants, limit) && regrants;
-            // A response that has begun to pass can no longer be stored.
-            case LAPSES, STORED -> {
+            // A response that has broken off is not stored.
+            case LAPSES, STORED, STORED_FAILURE, REFUSED -> {
                 grant.lapse();
                 yield false;
             }
         };
     }
 
-    private Ending ending(int status) {
-        return isOutlived || hasFailed
-                ? Ending.LAPSES
-                : execution.disposition().map(Ending::of).orElse(endingOfResponse(status));
-    }
-
-    private Ending endingOfResponse(int status) {
-        if (progress.spoils(status)) {
+    private Ending endingOfResponse(Answer answer) {
+        if (progress.spoils(answer.status())) {
             return rules.endingOfUnknownEffect();
         }
-        return grpcStatus == null ? rules.ending(status) : rules.endingOfCall(grpcStatus);
+        boolean isPassedOn = execution.state().hasReceived(answer.status());
+        Ending ending = rules.ending(isPassedOn ? answer.passedOn() : answer, redirects.head()::hasCredentials);
+        return ending == Ending.STORED_FAILURE && execution.state().hasReceipt() ? Ending.LAPSES : ending;
     }
 
-    private Ending endingAfterRefusal() {
-        boolean waits = isOutlived
-                || rules.options().onFailure == OnFailure.LAPSE
-                || execution.disposition().orElse(null) == Disposition.LAPSES;
-        return waits ? Ending.LAPSES : Ending.FAILED;
+    private Envelope withRequestDigest(Envelope stored) {
+        String sha256 = requestSha256.get();
+        return sha256 == null ? stored : Envelopes.with(stored, new Header(Envelopes.REQUEST_SHA256, sha256));
     }
 }

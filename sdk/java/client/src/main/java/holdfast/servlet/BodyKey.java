@@ -42,6 +42,9 @@ final class BodyKey extends KeySource {
         } catch (IllegalArgumentException e) {
             throw Refusal.keyInvalid(Refusal.READ_FROM + " the body: send uncompressed JSON in UTF-8");
         }
+        if (members.stream().anyMatch(member -> resolve(document, member) == SentKey.NO_EVENT)) {
+            return SentKey.NO_EVENT;
+        }
         List<String> values = new ArrayList<>();
         for (JsonPointer member : members) {
             Object value = resolve(document, member);
@@ -78,6 +81,9 @@ final class BodyKey extends KeySource {
         }
         if (value instanceof Map<?, ?> object) {
             return resolve(object.get(pointer.getMatchingProperty()), pointer.tail());
+        }
+        if (value instanceof List<?> items && items.isEmpty()) {
+            return SentKey.NO_EVENT;
         }
         int index = pointer.getMatchingIndex();
         return value instanceof List<?> items && index >= 0 && index < items.size()

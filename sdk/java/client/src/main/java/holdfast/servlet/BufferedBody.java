@@ -1,18 +1,24 @@
 package holdfast.servlet;
 
+import holdfast.internal.Bytes;
 import holdfast.internal.Deadline;
+import holdfast.internal.Json;
 import jakarta.servlet.ReadListener;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.ServletInputStream;
 import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.Part;
 import java.io.ByteArrayInputStream;
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
 import java.io.InputStream;
+import java.io.OutputStream;
 import java.io.UncheckedIOException;
 import java.net.SocketTimeoutException;
 import java.nio.charset.Charset;
+import java.security.DigestOutputStream;
 import java.security.MessageDigest;
+import java.util.List;
 import java.util.Objects;
 import java.util.function.Consumer;
 
@@ -30,6 +36,12 @@ final class BufferedBody extends ServletInputStream {
     private MessageDigest digest;
     private Consumer<byte[]> onDigest;
     private long passedBytes;
+    /** Of a body that is compared only in part: the digest of what has arrived, its length, and the final digest. */
+    private MessageDigest arrived;
+
+    private long arrivedBytes;
+    private volatile String wholeSha256;
+    private boolean hasParts;
 
     BufferedBody(HttpServletRequest request) {
         this.request = request;
@@ -44,6 +56,7 @@ final class BufferedBody extends ServletInputStream {
         if (compared == null) {
             try {
                 byte[] parts = hasType("multipart/form-data") ? parts(rules) : null;
+                hasParts = parts != null;
                 compared = parts == null ? take(rules, memory) : parts;
                 if (!isTaken && !memory.tryTake(compared.length)) {
                     throw Refusal.overloaded();
@@ -70,6 +83,38 @@ final class BufferedBody extends ServletInputStream {
             digest = begun;
             onDigest = receiver;
         }
+    }
+
+    /** Begins to hash a body of which {@link #buffer} has returned only the beginning. */
+    void hashWhole() throws Refusal {
+        arrived = Bytes.sha256();
+        if (hasParts) {
+            hashParts();
+        } else {
+            // The parameters that the container has parsed are complete.
+            hashArrived(compared, 0, compared.length, !isTaken);
+        }
+    }
+
+    /** Returns null unless {@link #hashWhole} was called, and the body has been read to its end. */
+    String wholeSha256() {
+        return wholeSha256;
+    }
+
+    /** Reads and drops the rest of the body, and returns {@link #wholeSha256}. */
+    String drain(Deadline limit) throws Refusal {
+        byte[] chunk = new byte[READ_BYTES];
+        try {
+            while (wholeSha256 == null && !limit.hasPassed()) {
+                readSource(chunk, 0, chunk.length);
+            }
+        } catch (IOException e) {
+            throw Refusal.unreadable();
+        }
+        if (wholeSha256 == null) {
+            throw Refusal.unreadable();
+        }
+        return wholeSha256;
     }
 
     /** Tomcat 10 would answer 500 for its own exception. */
@@ -142,11 +187,44 @@ final class BufferedBody extends ServletInputStream {
 
     private int readSource(byte[] into, int offset, int length) throws IOException {
         try {
-            return request.getInputStream().read(into, offset, length);
+            int count = request.getInputStream().read(into, offset, length);
+            if (arrived != null) {
+                hashArrived(into, offset, Math.max(count, 0), count < 0);
+            }
+            return count;
         } catch (IOException e) {
             progress.markBroken();
             throw e;
         }
+    }
+
+    private void hashArrived(byte[] bytes, int offset, int length, boolean isEnd) {
+        arrived.update(bytes, offset, length);
+        arrivedBytes += length;
+        // A JSON parser stops before it sees the end. A filter in front that decodes the body leaves its length as it
+        // was.
+        boolean hasLength =
+                arrivedBytes == request.getContentLengthLong() && request.getHeader("content-encoding") == null;
+        if (isEnd || hasLength) {
+            wholeSha256 = Bytes.hex(arrived.digest());
+            arrived = null;
+        }
+    }
+
+    /** The container has parsed the bytes, so the digest is that of the parts. */
+    private void hashParts() throws Refusal {
+        try (var out = new DigestOutputStream(OutputStream.nullOutputStream(), arrived)) {
+            for (Part part : request.getParts()) {
+                out.write(Json.write(List.of(
+                        String.valueOf(part.getName()), String.valueOf(part.getSubmittedFileName()), part.getSize())));
+                try (InputStream content = part.getInputStream()) {
+                    content.transferTo(out);
+                }
+            }
+        } catch (IOException | ServletException e) {
+            throw Refusal.unreadable();
+        }
+        hashArrived(compared, 0, 0, true);
     }
 
     /** Returns null if the servlet reads its parts from the stream. */

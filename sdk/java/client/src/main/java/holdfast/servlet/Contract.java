@@ -17,51 +17,49 @@ import java.util.function.Function;
 record Contract(
         Stage stage,
         boolean failsOpen,
-        boolean regrants,
+        OnLapse onLapse,
         Duration retention,
         List<Integer> statuses,
         List<String> headers,
         int maxBodyBytes,
         List<String> fingerprintHeaders,
         String clientHeader) {
-    private static final String DEFAULT_HEADERS = """
-            access-control-allow-credentials access-control-allow-origin access-control-expose-headers cache-control
-            content-disposition content-encoding content-language content-type etag last-modified link location vary""";
-
     /** Applies until the store has answered. */
     static final Contract UNKNOWN = new Contract(
-            Stage.OPTIONAL,
-            false,
-            true,
-            Duration.ofDays(3),
-            null,
-            List.of(DEFAULT_HEADERS.split("\\s")),
-            256 << 10,
-            null);
+            Stage.OPTIONAL, false, OnLapse.DEFAULT, Duration.ofDays(3), null, List.of("*"), 256 << 10, null, "");
 
-    Contract(
-            Stage stage,
-            boolean failsOpen,
-            boolean regrants,
-            Duration retention,
-            List<Integer> statuses,
-            List<String> headers,
-            int maxBodyBytes,
-            List<String> fingerprintHeaders) {
-        this(stage, failsOpen, regrants, retention, statuses, headers, maxBodyBytes, fingerprintHeaders, "");
+    /** What follows an attempt without an outcome. */
+    enum OnLapse {
+        REGRANT,
+        /** The key is held, because nothing else was chosen. Failures are stored, and {@code repeatable} applies. */
+        DEFAULT,
+        HOLD
     }
 
     Contract withHold() {
         return new Contract(
-                stage, failsOpen, false, retention, statuses, headers, maxBodyBytes, fingerprintHeaders, clientHeader);
+                stage,
+                failsOpen,
+                OnLapse.HOLD,
+                retention,
+                statuses,
+                headers,
+                maxBodyBytes,
+                fingerprintHeaders,
+                clientHeader);
+    }
+
+    boolean storesHeader(String name) {
+        return headers.contains(name) || (headers.contains("*") && !name.equals(Cookies.SET_COOKIE));
     }
 
     static Contract of(Json json) {
         Function<Json, String> name = header -> header.text().toLowerCase(Locale.ROOT);
+        OnLapse holding = Boolean.TRUE.equals(json.get("hold_by_default").value()) ? OnLapse.DEFAULT : OnLapse.HOLD;
         return new Contract(
                 json.get("stage").constant(Stage.class),
                 json.get("fail").text().equals("open"),
-                json.get("on_lapse").text().equals("regrant"),
+                json.get("on_lapse").text().equals("regrant") ? OnLapse.REGRANT : holding,
                 json.get("retention_ms").duration(),
                 json.get("statuses").orNull(statuses -> statuses.list(Json::integer)),
                 json.get("headers").list(name),

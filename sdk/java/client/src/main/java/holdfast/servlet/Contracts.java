@@ -41,7 +41,9 @@ final class Contracts {
         }
 
         boolean holds() {
-            return !contract.regrants() && contract.stage() != Stage.OFF && contract.stage() != Stage.OBSERVE;
+            return contract.onLapse() == Contract.OnLapse.HOLD
+                    && contract.stage() != Stage.OFF
+                    && contract.stage() != Stage.OBSERVE;
         }
     }
 
@@ -59,7 +61,7 @@ final class Contracts {
         return get(entries, tenant, name);
     }
 
-    /** Returns the policy of a request's path if it holds keys that the name's would grant again, or else null. */
+    /** Returns the policy of a request's path if it holds keys that the name's would not, or else null. */
     String holdingPolicy(String tenant, String pathName, Fetched named) {
         if (named.pathPrefixes().stream().noneMatch(pathName::startsWith)) {
             return null;

@@ -5,6 +5,10 @@ import holdfast.Disposition;
 /** What the end of a request does to its key. */
 enum Ending {
     STORED,
+    /** Stored, with a mark that tells every retry that the work may have happened. */
+    STORED_FAILURE,
+    /** Stored for the credentials that got it. Any others run. */
+    REFUSED,
     RELEASED,
     /** The lease ends at once, and the next attempt is flagged or held. */
     FAILED,
@@ -19,12 +23,8 @@ enum Ending {
         };
     }
 
-    /** The ending as a caller sees it: a key that has failed is free for the retry. */
-    Disposition disposition() {
-        return switch (this) {
-            case STORED -> Disposition.STORED;
-            case RELEASED, FAILED -> Disposition.RELEASED;
-            case LAPSES -> Disposition.LAPSES;
-        };
+    /** Whether the store gets the response. */
+    boolean keepsResponse() {
+        return this == STORED || this == STORED_FAILURE || this == REFUSED;
     }
 }

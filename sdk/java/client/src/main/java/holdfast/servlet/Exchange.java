@@ -12,24 +12,13 @@ import jakarta.servlet.ServletResponse;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
-import java.util.Objects;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.stream.Stream;
 
 /**
  * Runs the application for a request through all its dispatches, and tells its recorder or shadow when it has ended.
  */
 final class Exchange implements AsyncListener {
-    /** The causes of an exception can form a cycle. */
-    private static final int MAX_CAUSES = 16;
-    /** The exceptions that Spring Security or this filter answers with a 4xx. */
-    private static final Set<String> REFUSALS = Set.of(
-            "org.springframework.security.access.AccessDeniedException",
-            "org.springframework.security.core.AuthenticationException",
-            Forms.InvalidFormException.class.getName());
-
     private final HttpServletResponse response;
     private final Options options;
     private final MemoryShare requestMemory;
@@ -83,7 +72,8 @@ final class Exchange implements AsyncListener {
             chain.doFilter(request, passed);
         } catch (Throwable e) {
             if (recorder != null) {
-                recorder.fail(asyncStarts.get() != startsBefore || request.isAsyncStarted() || !isRefusal(e));
+                boolean mayContinue = asyncStarts.get() != startsBefore || request.isAsyncStarted();
+                recorder.fail(mayContinue ? null : Thrown.status(e, request));
             }
             end(null);
             boolean isOfForm =
@@ -94,6 +84,11 @@ final class Exchange implements AsyncListener {
             // The container answers this if its own parser fails.
             response.sendError(HttpServletResponse.SC_BAD_REQUEST);
             return;
+        }
+        Throwable caught = recorder == null ? null : Thrown.caughtIn(request);
+        if (caught != null) {
+            Thrown.receivedStatuses(caught).forEach(attempt.execution().state()::noteReceived);
+            recorder.noteCaught();
         }
         if (asyncStarts.get() != startsBefore) {
             return;
@@ -143,7 +138,7 @@ final class Exchange implements AsyncListener {
     @Override
     public void onComplete(AsyncEvent event) {
         if (recorder != null) {
-            recorder.abandon(true);
+            recorder.abandon();
         }
         end(null);
     }
@@ -153,29 +148,17 @@ final class Exchange implements AsyncListener {
         // Each start adds this listener anew.
     }
 
-    /** Whether an exception is a framework's way to refuse a request. After any other, begun work may continue. */
-    private static boolean isRefusal(Throwable error) {
-        Class<?> thrown = Stream.iterate(error, Objects::nonNull, Throwable::getCause)
-                .limit(MAX_CAUSES)
-                .filter(cause -> cause.getClass() != ServletException.class)
-                .findFirst()
-                .orElse(error)
-                .getClass();
-        return Stream.<Class<?>>iterate(thrown, Objects::nonNull, Class::getSuperclass)
-                .anyMatch(type -> REFUSALS.contains(type.getName()));
-    }
-
     private void finish() throws IOException {
-        end(shadow == null ? null : response.getStatus());
+        end(shadow == null ? null : Answer.of(response.getStatus(), response.containsHeader("retry-after")));
         if (recorder != null) {
             recorder.finish();
         }
     }
 
-    private void end(Integer status) {
+    private void end(Answer answer) {
         requestMemory.free();
         if (shadow != null) {
-            shadow.finish(status);
+            shadow.finish(answer);
         }
     }
 }

@@ -11,16 +11,13 @@ final class FailOpen {
     private final Store store;
     private final Reservation reservation;
     private final boolean isAllowed;
-    private final String secondKey;
     private final FirstReserve first;
     /** Null until the request has been through the gate. */
     private FirstReserve.Decision decision;
 
-    /** {@code secondKey} is that of a webhook's event for a second receiver, where it may be completed; or null. */
-    FailOpen(Store store, Reservation reservation, String product, Rules rules, String secondKey) {
+    FailOpen(Store store, Reservation reservation, String product, Rules rules) {
         this.store = store;
         this.reservation = reservation;
-        this.secondKey = secondKey;
         isAllowed = rules.failsOpen();
         first = new FirstReserve(store, reservation, product, isAllowed);
     }
@@ -37,7 +34,7 @@ final class FailOpen {
         }
     }
 
-    /** The error is that of {@link #reserve}, or an overload of a later call. */
+    /** The error is that of {@link #reserve}. */
     boolean mayRunAfter(StoreException error) {
         return reachesGate(error)
                 && switch (decide(error).passage()) {
@@ -54,7 +51,7 @@ final class FailOpen {
 
     private FirstReserve.Decision decide(StoreException error) {
         if (decision == null) {
-            decision = first.passGate(isOverload(error), secondKey);
+            decision = first.passGate(isOverload(error));
         }
         return decision;
     }
@@ -65,10 +62,7 @@ final class FailOpen {
             KeyRecord.State state = store.lookupNewRequest(reservation.tenant(), reservation.key())
                     .map(KeyRecord::state)
                     .orElse(KeyRecord.State.ABSENT);
-            return (state == KeyRecord.State.ABSENT || state == KeyRecord.State.RELEASED)
-                    && (secondKey == null
-                            || store.lookup(reservation.tenant(), secondKey, null)
-                                    .isEmpty());
+            return state == KeyRecord.State.ABSENT || state == KeyRecord.State.RELEASED;
         } catch (StoreException e) {
             return false;
         }

@@ -51,6 +51,11 @@ final class FormKey extends KeySource {
         return "the field " + field + " of the form";
     }
 
+    @Override
+    boolean hasKeyHeader(Head head) {
+        return !head.values("idempotency-key").isEmpty();
+    }
+
     private String inPairs(String text) {
         for (String pair : text.split("&")) {
             if (pair.startsWith(field + "=")) {

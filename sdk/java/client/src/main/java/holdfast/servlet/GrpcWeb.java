@@ -27,6 +27,19 @@ final class GrpcWeb {
     private static final int TRAILERS = 0x80;
     private static final int COMPRESSED = 0x01;
 
+    /** How a call has ended. A pushback is the {@code Retry-After} of gRPC. */
+    record End(int code, boolean hasPushback, boolean followsMessage) {
+        static End of(List<Header> fields, boolean followsMessage) {
+            String code = Header.first(fields, "grpc-status").orElse("").trim();
+            String pushback =
+                    Header.first(fields, "grpc-retry-pushback-ms").orElse("").trim();
+            return new End(
+                    CODE.matcher(code).matches() ? Integer.parseInt(code) : UNKNOWN,
+                    pushback.matches("\\d+"),
+                    followsMessage);
+        }
+    }
+
     private GrpcWeb() {}
 
     static boolean isRequest(List<Header> headers) {
@@ -39,14 +52,13 @@ final class GrpcWeb {
     }
 
     /** Returns null for another kind of response, and for one that cannot be read. The body is null unless whole. */
-    static Integer status(List<Header> headers, byte[] body) {
+    static End end(List<Header> headers, byte[] body) {
         Matcher type = TYPE.matcher(Header.first(headers, "content-type").orElse(""));
         if (!type.matches()) {
             return null;
         }
-        String stated = Header.first(headers, "grpc-status").orElse(null);
-        if (stated != null) {
-            return code(stated);
+        if (Header.first(headers, "grpc-status").isPresent()) {
+            return End.of(headers, false);
         }
         String encoding = Header.first(headers, "content-encoding").orElse("identity");
         if (body == null || !encoding.equals("identity")) {
@@ -56,7 +68,7 @@ final class GrpcWeb {
         return frames == null ? null : inFrames(ByteBuffer.wrap(frames));
     }
 
-    private static Integer inFrames(ByteBuffer frames) {
+    private static End inFrames(ByteBuffer frames) {
         while (frames.remaining() >= PREFIX_BYTES) {
             int flags = frames.get();
             int length = frames.getInt();
@@ -65,12 +77,12 @@ final class GrpcWeb {
             }
             if ((flags & TRAILERS) != 0) {
                 String trailers = new String(frames.array(), frames.position(), length, ISO_8859_1);
-                return (flags & COMPRESSED) != 0 ? null : code(statusIn(trailers));
+                return (flags & COMPRESSED) != 0 ? null : End.of(parse(trailers), frames.position() > PREFIX_BYTES);
             }
             frames.position(frames.position() + length);
         }
         // Clients treat a call without a status as failed.
-        return UNKNOWN;
+        return End.of(List.of(), false);
     }
 
     /** Returns null if it is not base64. A server pads each part that it flushes, so padding may be anywhere. */
@@ -86,16 +98,11 @@ final class GrpcWeb {
         return bytes.toByteArray();
     }
 
-    private static String statusIn(String trailers) {
+    private static List<Header> parse(String trailers) {
         return trailers.lines()
                 .map(line -> line.split(":", 2))
-                .filter(line -> line.length == 2 && line[0].trim().equalsIgnoreCase("grpc-status"))
-                .map(line -> line[1])
-                .findFirst()
-                .orElse("");
-    }
-
-    private static int code(String value) {
-        return CODE.matcher(value.trim()).matches() ? Integer.parseInt(value.trim()) : UNKNOWN;
+                .filter(line -> line.length == 2)
+                .map(line -> new Header(line[0].trim(), line[1]))
+                .toList();
     }
 }

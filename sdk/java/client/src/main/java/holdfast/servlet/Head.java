@@ -3,6 +3,7 @@ package holdfast.servlet;
 import holdfast.Header;
 import holdfast.internal.Bytes;
 import holdfast.internal.Envelopes;
+import holdfast.internal.Requester;
 import jakarta.servlet.http.HttpServletRequest;
 import java.util.ArrayList;
 import java.util.Collections;
@@ -14,8 +15,6 @@ import java.util.regex.Pattern;
 /** The head of a request. The target is path and query as they were sent. */
 record Head(String method, String target, List<Header> headers) {
     static final Set<String> SAFE_METHODS = Set.of("GET", "HEAD", "OPTIONS", "TRACE");
-
-    private static final Set<String> CREDENTIALS = Set.of("authorization", "proxy-authorization", "cookie");
 
     private static final Pattern PRINTABLE = Pattern.compile("[ -~]{0,256}");
     private static final Pattern PRODUCT = Pattern.compile("[\\t ]*+([!-~]{0,64}+)[\\t -~]*+");
@@ -43,6 +42,10 @@ record Head(String method, String target, List<Header> headers) {
         return header.name().equals("content-type") || header.name().equals("content-encoding");
     }
 
+    boolean hasCredentials() {
+        return !Requester.credentials(headers).isEmpty();
+    }
+
     List<String> values(String name) {
         return Header.values(headers, name);
     }
@@ -65,13 +68,15 @@ record Head(String method, String target, List<Header> headers) {
     }
 
     /**
-     * Returns the headers for the store's fingerprint. Credentials are among them only if the policy selects them, or
-     * may: {@code selected} is null while it is unknown.
+     * Returns the headers for the store's fingerprint. Secrets are among them only if the policy selects them, or may:
+     * {@code selected} is null while it is unknown.
      */
     List<Header> described(List<String> selected) throws Refusal {
         List<Header> lines = new ArrayList<>(headers);
         lines.removeIf(line -> Envelopes.isNeverStored(line.name())
-                || (selected != null && CREDENTIALS.contains(line.name()) && !selected.contains(line.name())));
+                || (selected != null
+                        && Requester.kind(line.name()) == Requester.Kind.SECRET
+                        && !selected.contains(line.name())));
         if (selected != null && !fitsNode(lines)) {
             lines.removeIf(line -> !selected.contains(line.name()) && !describesBody(line));
         }

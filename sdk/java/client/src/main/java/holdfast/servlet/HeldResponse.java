@@ -54,6 +54,17 @@ final class HeldResponse extends HttpServletResponseWrapper {
                 || String.valueOf(bodyBytes).equals(getHeader("content-length"));
     }
 
+    /** Whether a body of this length lacks bytes that its head has declared. */
+    boolean isShort(long bodyBytes) {
+        String declared = hasLength && !hasError ? getHeader("content-length") : null;
+        boolean allowsBody = getStatus() != SC_NO_CONTENT && getStatus() != SC_NOT_MODIFIED;
+        return allowsBody && declared != null && declared.matches("\\d{1,18}") && bodyBytes < Long.parseLong(declared);
+    }
+
+    boolean hasLength() {
+        return hasLength;
+    }
+
     boolean isNonBlocking() {
         return isNonBlocking;
     }

@@ -89,7 +89,7 @@ public final class IdempotencyFilter implements Filter {
 
     /**
      * Answers a request in whose handler a job has found a mismatch. The handler may have had other effects before, so
-     * the request's own key ends as after an exception.
+     * the request's own key ends as after a 500.
      *
      * @hidden
      */
@@ -161,13 +161,12 @@ public final class IdempotencyFilter implements Filter {
         /** Finds the tenant of a request. With null, one with a key gets 401. Default: that of the client. */
         public Builder tenant(Function<HttpServletRequest, String> tenant) {
             options.tenant = requireNonNull(tenant);
-            options.hasChosenSharing = true;
             return this;
         }
 
         /**
-         * Finds the name that selects the policy. Default: method and path with any context path, such as {@code POST
-         * /charges}.
+         * Finds the name that selects the policy. Default, and for null: method and path with any context path, such as
+         * {@code POST /charges}. A signed webhook needs a name that no other receiver of the tenant has.
          */
         public Builder endpoint(Function<HttpServletRequest, String> endpoint) {
             options.endpoint = requireNonNull(endpoint);
@@ -176,7 +175,7 @@ public final class IdempotencyFilter implements Filter {
 
         /**
          * Finds the id of the caller, who has keys of its own. With null, a request with a key gets 401. Default: the
-         * name of the principal, and anonymous callers share their keys.
+         * name of the principal, and without one a key belongs to the credentials and the host name that first used it.
          */
         public Builder scope(Function<HttpServletRequest, String> scope) {
             options.scope = requireNonNull(scope);
@@ -187,7 +186,16 @@ public final class IdempotencyFilter implements Filter {
         /** Lets all callers of a tenant share their keys, and so their responses. */
         public Builder sharedKeys() {
             options.needsScope = request -> false;
-            options.hasChosenSharing = true;
+            options.sharesKeys = true;
+            return this;
+        }
+
+        /**
+         * States that the handlers are safe to repeat: after a failure or a crash the retry runs as a possible
+         * duplicate. The severity {@code critical}, or a policy with {@code hold}, overrules it.
+         */
+        public Builder repeatable() {
+            options.isRepeatable = true;
             return this;
         }
 
@@ -197,7 +205,7 @@ public final class IdempotencyFilter implements Filter {
             return this;
         }
 
-        /** The methods that are protected. Default: POST and PATCH. */
+        /** The methods for which a stage requires a key. Default: POST and PATCH. Any write with a key is protected. */
         public Builder methods(String... methods) {
             options.methods = Arrays.stream(methods)
                     .map(method -> method.toUpperCase(Locale.ROOT))

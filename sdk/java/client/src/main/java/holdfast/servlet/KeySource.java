@@ -38,7 +38,10 @@ public abstract class KeySource {
         return new BodyKey(name, List.of(members));
     }
 
-    /** The id of an event that Stripe has signed with any of the secrets. Other requests are refused. */
+    /**
+     * The id of an event that Stripe has signed with any of the secrets. Other requests are refused. It needs a name
+     * from {@link IdempotencyFilter.Builder#endpoint}.
+     */
     public static KeySource stripeWebhook(String... secrets) {
         return new Webhook(Webhook.Sender.STRIPE, List.of(secrets));
     }

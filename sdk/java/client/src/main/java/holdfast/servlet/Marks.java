@@ -1,5 +1,9 @@
 package holdfast.servlet;
 
+import holdfast.Envelope;
+import holdfast.Header;
+import holdfast.Outcome;
+import holdfast.internal.Envelopes;
 import jakarta.servlet.http.HttpServletResponse;
 import java.time.Instant;
 import java.util.LinkedHashMap;
@@ -7,6 +11,8 @@ import java.util.Map;
 
 /** The headers that say what happened to the key of a response. The epoch may be null. */
 record Marks(Rules rules, String keyLine, String epoch) {
+    static final Header UNKNOWN_OUTCOME = new Header("idempotency-outcome", "unknown");
+
     /** Returns the headers that replace those of the application. A value of null removes one. */
     Map<String, String> of(String status, Instant expiresAt, String unavailable) {
         boolean isRecorded = expiresAt != null && (status.equals("executed") || status.equals("replayed"));
@@ -18,6 +24,7 @@ record Marks(Rules rules, String keyLine, String epoch) {
                         ? null
                         : Instant.ofEpochSecond(expiresAt.getEpochSecond()).toString());
         marks.put("idempotency-replay-unavailable", unavailable);
+        marks.put(UNKNOWN_OUTCOME.name(), null);
         marks.put("holdfast-epoch", epoch);
         marks.put("repeatability-result", isRecorded && rules.isOasis() ? "accepted" : null);
         if (status.equals("unprotected")) {
@@ -35,5 +42,27 @@ record Marks(Rules rules, String keyLine, String epoch) {
                 response.setHeader(name, value);
             }
         });
+    }
+
+    void setReplayed(HttpServletResponse response, Outcome.Replay replay) {
+        Envelope stored = replay.envelope();
+        set(
+                response,
+                "replayed",
+                replay.expiresAt(),
+                stored.header(Envelopes.UNAVAILABLE).orElse(null));
+        if (Envelopes.isFailure(stored)) {
+            setFailure(response);
+        } else if (stored.status() == 429) {
+            response.setHeader(
+                    "idempotency-hint",
+                    "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header");
+        }
+    }
+
+    /** Tells a caller that the work may have happened, and that no retry changes the response. */
+    static void setFailure(HttpServletResponse response) {
+        response.setHeader(UNKNOWN_OUTCOME.name(), UNKNOWN_OUTCOME.value());
+        response.setHeader("stripe-should-retry", "false");
     }
 }

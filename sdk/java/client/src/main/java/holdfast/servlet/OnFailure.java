@@ -2,7 +2,7 @@ package holdfast.servlet;
 
 /** What happens to a key after a 5xx or a 408. */
 public enum OnFailure {
-    /** The retry runs at once as a possible duplicate, unless the policy holds the key. */
+    /** The failure is stored, unless the work is repeatable or the policy says otherwise. */
     POLICY,
     /** Such a status means that nothing was executed. */
     RELEASE,

@@ -9,8 +9,7 @@ import java.util.function.Predicate;
 /** What {@link IdempotencyFilter.Builder} sets and documents. A filter has its own copy, which never changes. */
 final class Options implements Cloneable {
     Function<HttpServletRequest, String> tenant;
-    Function<HttpServletRequest, String> endpoint =
-            request -> Head.endpointName(request.getMethod(), request.getRequestURI());
+    Function<HttpServletRequest, String> endpoint = request -> null;
     Function<HttpServletRequest, String> scope =
             request -> request.getUserPrincipal().getName();
     Predicate<HttpServletRequest> needsScope = request -> request.getUserPrincipal() != null;
@@ -28,9 +27,8 @@ final class Options implements Cloneable {
     Duration recordLimit = Duration.ofSeconds(5);
     Integer maxRequestBytes;
     int maxBufferedBytes = 256 << 20;
-    /** Whether the application has decided which callers share their keys. */
-    boolean hasChosenSharing;
-
+    boolean sharesKeys;
+    boolean isRepeatable;
     boolean answersLocked;
     boolean reportsTraffic = true;
     String pages = "/errors/";

@@ -13,7 +13,8 @@ enum Problem {
     REQUEST_UNREADABLE(400, "The request cannot be read"),
     REQUEST_TIMEOUT(408, "The request did not arrive in time"),
     REQUEST_NOT_COMPARABLE(409, "The request cannot be compared with the key's first one"),
-    REPEATABILITY_UNSUPPORTED(501, "Requests with this method are not protected"),
+    OTHER_CALLER(409, "The idempotency key was used by another caller"),
+    HANDLER_FAILED(500, "The service has failed to execute the request"),
     IN_PROGRESS(409, "The same request is being executed"),
     OUTCOME_UNKNOWN(409, "It is not known whether an earlier attempt was executed"),
     IN_DOUBT(503, "A failed region may have executed the request"),
@@ -60,6 +61,6 @@ enum Problem {
 
     /** Whether OASIS calls it a rejection. */
     boolean isRejection() {
-        return code.startsWith("key-") || this == REPEATABILITY_UNSUPPORTED;
+        return code.startsWith("key-");
     }
 }

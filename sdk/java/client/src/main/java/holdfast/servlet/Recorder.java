@@ -38,8 +38,17 @@ final class Recorder {
     private HttpServletResponse target;
     private volatile HeldResponse held;
     private ByteArrayOutputStream buffer = new ByteArrayOutputStream();
-    private MessageDigest digest;
     private int status;
+    private Answer answer;
+    /** Of a relayed body: why it is not stored, its digest unless it is a stream, and its length so far. */
+    private String reason;
+
+    private MessageDigest digest;
+    private long relayedBytes;
+    private boolean isCallerGone;
+    /** The application has learnt that its body did not arrive, or has failed within it. */
+    private boolean isBroken;
+
     private boolean isErrorPage;
     private Future<?> timer;
     private Deadline silentAt;
@@ -49,15 +58,14 @@ final class Recorder {
         BUFFERING,
         /** The container is about to dispatch to its error page, which is then the response. */
         AWAITING_ERROR_PAGE,
-        /** The body is too long. It passes, and its digest is recorded at its end. */
-        HASHING,
-        /** A response that is not stored passes. The key is kept until the application ends. */
-        OUTLASTING,
-        /** The status is recorded, and the body passes. */
-        PASSING,
+        /** The body passes as it comes. The key is kept until the application ends. */
+        RELAYING,
         /** Further bytes are dropped. */
         ENDED
     }
+
+    /** What the caller is told about a response that the store gets. */
+    private record Kept(String verdict, Ending ending, Completion.Report report) {}
 
     private interface Step {
         void run() throws IOException;
@@ -114,25 +122,22 @@ final class Recorder {
                 boolean joins = fits || held.isNonBlocking();
                 buffer.write(bytes, offset, joins ? length : 0);
                 if (!fits) {
-                    beginEarly(Envelopes.SIZE_EXCEEDED, false);
+                    beginRelay(Envelopes.SIZE_EXCEEDED, false);
                 }
                 if (joins) {
                     return;
                 }
             }
-            if (state == State.HASHING) {
-                digest.update(bytes, offset, length);
-            }
-            if (isPassing()) {
-                target.getOutputStream().write(bytes, offset, length);
+            if (state == State.RELAYING) {
+                relay(bytes, offset, length);
             }
         });
     }
 
     void flush() throws IOException {
         locked(() -> {
-            if (isPassing()) {
-                target.flushBuffer();
+            if (state == State.RELAYING) {
+                toCaller(target::flushBuffer);
             } else if (state == State.BUFFERING
                     && String.valueOf(target.getContentType()).startsWith("text/event-stream")) {
                 beginStream(false);
@@ -154,16 +159,17 @@ final class Recorder {
     void finish() throws IOException {
         locked(() -> {
             if (state != State.BUFFERING) {
-                endPassing(state == State.HASHING ? Bytes.hex(digest.digest()) : null);
+                endRelay(true);
                 return;
             }
             readStatus(true);
             enter(State.ENDED);
-            if (!attempt.stores(status)) {
-                attempt.giveUp(status, ownHeaders(), target);
+            Ending ending = attempt.ending(answer);
+            if (!ending.keepsResponse() || held.isShort(buffer.size())) {
+                attempt.giveUp(ending, status, ownHeaders(), target);
             } else if (held.hasError()) {
-                awaitErrorPage();
-            } else if (!record(storedForm())) {
+                awaitErrorPage(ending);
+            } else if (!record(ending, storedForm())) {
                 return;
             }
             if (!held.hasError()) {
@@ -175,15 +181,30 @@ final class Recorder {
         });
     }
 
-    /** The application has thrown. A caller gets what it would have got by now without the filter. */
-    void fail(boolean workMayContinue) {
+    /** A framework has caught an exception of the application, whose body may so end early without a sign. */
+    void noteCaught() {
+        quietly(() -> isBroken |= state == State.RELAYING && status < 400);
+    }
+
+    /**
+     * The application has thrown. A caller gets what it would have got by now without the filter.
+     *
+     * @param answered the status with which the exception is answered, or null if work may continue
+     */
+    void fail(Integer answered) {
         quietly(() -> {
-            if (state != State.BUFFERING || !held.isCommitted() || held.hasError()) {
+            if (state != State.BUFFERING) {
+                return;
+            }
+            if (!held.isCommitted() || held.hasError()) {
+                if (answered != null) {
+                    endWithException(answered);
+                }
                 return;
             }
             boolean isWhole = held.isWhole(buffer.size());
             readStatus(isWhole);
-            if (isWhole && attempt.stores(status)) {
+            if (isWhole && attempt.ending(answer).keepsResponse()) {
                 finish();
                 // The container would otherwise replace the response by its error page.
                 target.getOutputStream().close();
@@ -191,45 +212,105 @@ final class Recorder {
                 beginStream(isWhole);
             }
         });
-        abandon(workMayContinue);
+        abandon();
     }
 
     /** Ends what is left without touching the response, which may belong to another request by now. */
-    void abandon(boolean workMayContinue) {
+    void abandon() {
         quietly(() -> {
-            if (state == State.BUFFERING || state == State.OUTLASTING) {
+            if (state == State.RELAYING && isAbandonedDownload()) {
+                endRelay(false);
+            } else if (state == State.BUFFERING || state == State.RELAYING) {
                 enter(State.ENDED);
-                attempt.die(workMayContinue);
+                attempt.die();
             }
-            endPassing(null);
         });
+    }
+
+    private void endWithException(int answered) {
+        Ending ending = answered == 500 ? attempt.endingOfException() : attempt.ending(Answer.of(answered, false));
+        if (ending == Ending.LAPSES) {
+            return;
+        }
+        enter(State.ENDED);
+        if (ending.keepsResponse()) {
+            mark(keep(ending, Refusal.handlerFailed().response(rules.options(), null, answered)));
+        } else {
+            attempt.giveUp(ending, answered, List.of(), target);
+        }
     }
 
     /** {@code isWhole} says that the buffer has the whole body, at whose end gRPC-Web may have its status. */
     private void readStatus(boolean isWhole) {
         status = target.getStatus();
         boolean isGrpcWeb = GrpcWeb.isResponse(status, target.getContentType());
-        attempt.setGrpcStatus(isGrpcWeb ? GrpcWeb.status(ownHeaders(), isWhole ? buffer.toByteArray() : null) : null);
+        GrpcWeb.End end = isGrpcWeb ? GrpcWeb.end(ownHeaders(), isWhole ? buffer.toByteArray() : null) : null;
+        answer = end == null ? Answer.of(status, target.containsHeader("retry-after")) : Answer.of(end);
     }
 
-    private void endPassing(String sha256) {
-        if (state == State.HASHING) {
-            attempt.record(Envelopes.statusOnly(status, Envelopes.SIZE_EXCEEDED, sha256), cookies);
+    private void relay(byte[] bytes, int offset, int length) throws IOException {
+        relayedBytes += length;
+        if (digest != null) {
+            digest.update(bytes, offset, length);
         }
-        if (state == State.OUTLASTING) {
-            attempt.giveUp(status, List.of(), null);
+        toCaller(() -> target.getOutputStream().write(bytes, offset, length));
+    }
+
+    /**
+     * Hides from an application that streams that its caller has left, until the work limit. One that stopped at the
+     * exception would leave half of its work.
+     */
+    private void toCaller(Step write) throws IOException {
+        boolean hides = !held.hasLength()
+                && !held.isNonBlocking()
+                && !attempt.workLeft().isZero()
+                && attempt.ending(answer).keepsResponse();
+        try {
+            if (!isCallerGone) {
+                write.run();
+            } else if (!hides) {
+                throw new IOException("the caller has left");
+            }
+        } catch (IOException e) {
+            isCallerGone = true;
+            if (!hides) {
+                isBroken = true;
+                throw e;
+            }
         }
-        if (isPassing()) {
-            enter(State.ENDED);
+    }
+
+    private void endRelay(boolean hasReturned) {
+        if (state != State.RELAYING) {
+            return;
         }
+        enter(State.ENDED);
+        Ending ending = attempt.ending(answer);
+        boolean isWhole = hasReturned && !isBroken && !held.isShort(relayedBytes);
+        if (ending.keepsResponse() && (isWhole || isAbandonedDownload())) {
+            keep(
+                    ending,
+                    Envelopes.statusOnly(
+                            status, reason, isWhole && digest != null ? Bytes.hex(digest.digest()) : null));
+        } else {
+            attempt.giveUp(ending, status, List.of(), null);
+        }
+    }
+
+    /** Whether the caller has left a body whose length was declared, and whose work is so done. */
+    private boolean isAbandonedDownload() {
+        return digest != null && held.hasLength() && isCallerGone;
     }
 
     /** No call says that a container has no error page, so a timer records the status alone. */
-    private void awaitErrorPage() {
+    private void awaitErrorPage(Ending ending) {
         enter(State.AWAITING_ERROR_PAGE);
+        if (ending == Ending.STORED_FAILURE) {
+            Marks.setFailure(target);
+        }
         after(isErrorPage ? Duration.ZERO : rules.options().recordLimit, () -> {
             enter(State.ENDED);
-            attempt.record(Envelopes.statusOnly(status, Envelopes.STREAMING, null), cookies);
+            keep(ending, Envelopes.statusOnly(status, Envelopes.STREAMING, null));
         });
     }
 
@@ -245,57 +326,68 @@ final class Recorder {
     }
 
     private void beginStream(boolean isWhole) throws IOException {
-        beginEarly(Envelopes.STREAMING, isWhole);
+        beginRelay(Envelopes.STREAMING, isWhole);
         if (!held.isNonBlocking() || target.getOutputStream().isReady()) {
-            target.flushBuffer();
+            toCaller(target::flushBuffer);
         }
     }
 
-    /** Sends the head and the bytes so far, while the application runs. */
-    private void beginEarly(String reason, boolean isWhole) throws IOException {
+    /**
+     * Sends the head and the bytes so far. It records nothing yet: the application may fail before it has done its
+     * work.
+     */
+    private void beginRelay(String why, boolean isWhole) throws IOException {
         readStatus(isWhole);
-        if (!attempt.stores(status)) {
-            enter(State.OUTLASTING);
-            attempt.marks().set(target, "unknown", null, null);
-        } else if (reason.equals(Envelopes.SIZE_EXCEEDED)) {
-            enter(State.HASHING);
-            digest = Bytes.sha256();
-            digest.update(buffer.toByteArray());
-            attempt.marks().set(target, "executed", null, reason);
-            // The request was executed, even if its caller reads for longer than the lease is renewed.
-            after(attempt.workLeft(), () -> {
-                enter(State.PASSING);
-                attempt.record(Envelopes.statusOnly(status, reason, null), cookies);
-            });
-        } else {
-            enter(State.PASSING);
-            if (!record(Envelopes.statusOnly(status, reason, null))) {
-                return;
-            }
+        enter(State.RELAYING);
+        reason = why;
+        digest = why.equals(Envelopes.SIZE_EXCEEDED) ? Bytes.sha256() : null;
+        Ending ending = attempt.ending(answer);
+        boolean isStored = ending == Ending.STORED || ending == Ending.STORED_FAILURE;
+        mark(new Kept(
+                isStored ? "executed" : "unknown", ending, new Completion.Report(null, isStored ? why : null, null)));
+        byte[] bytes = buffer.toByteArray();
+        buffer = new ByteArrayOutputStream(0);
+        if (bytes.length > 0) {
+            relay(bytes, 0, bytes.length);
         }
-        sendBuffer();
     }
 
     /** Returns false if another execution was recorded first, and its response was sent instead. */
-    private boolean record(Envelope stored) throws IOException {
-        Completion.Report report = attempt.record(stored, cookies);
-        Outcome.Replay first = report.first();
+    private boolean record(Ending ending, Envelope stored) throws IOException {
+        Kept kept = keep(ending, stored);
+        Outcome.Replay first = kept.report().first();
         if (first == null) {
-            attempt.marks()
-                    .set(
-                            target,
-                            report.expiresAt() == null ? "unrecorded" : "executed",
-                            report.expiresAt(),
-                            report.unavailable());
+            mark(kept);
             return true;
         }
-        enter(State.ENDED);
         target.reset();
         Responses.setHeaders(target, outerHeaders);
-        attempt.marks().set(target, "replayed", first.expiresAt(), null);
         cookies.replay(first.envelope(), target);
-        Responses.send(target, Envelopes.replayable(first.envelope()).orElseThrow());
+        Responses.send(
+                target,
+                Envelopes.replayable(first.envelope()).orElseThrow(),
+                () -> attempt.marks().setReplayed(target, first));
         return false;
+    }
+
+    private Kept keep(Ending ending, Envelope stored) {
+        if (ending == Ending.REFUSED) {
+            return new Kept(attempt.refuse(stored), ending, new Completion.Report(null, null, null));
+        }
+        Completion.Report report = attempt.record(ending, stored, cookies);
+        return new Kept(report.expiresAt() == null ? "unrecorded" : "executed", ending, report);
+    }
+
+    private void mark(Kept kept) {
+        attempt.marks()
+                .set(
+                        target,
+                        kept.verdict(),
+                        kept.report().expiresAt(),
+                        kept.report().unavailable());
+        if (kept.ending() == Ending.STORED_FAILURE) {
+            Marks.setFailure(target);
+        }
     }
 
     private Envelope storedForm() {
@@ -317,10 +409,6 @@ final class Recorder {
         if (bytes.size() > 0) {
             bytes.writeTo(target.getOutputStream());
         }
-    }
-
-    private boolean isPassing() {
-        return state == State.HASHING || state == State.OUTLASTING || state == State.PASSING;
     }
 
     private void enter(State next) {

@@ -68,6 +68,7 @@ record Redirects(Store store, Reservation reservation, Head head, Rules rules) {
         String path = head.target().split("\\?", 2)[0];
         return reservation
                 .withKey(Keys.child(reservation.key(), "redirect " + path))
-                .withWaitFor(Duration.ZERO);
+                .withWaitFor(Duration.ZERO)
+                .withRepeatable(true);
     }
 }

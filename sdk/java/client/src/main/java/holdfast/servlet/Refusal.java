@@ -70,10 +70,12 @@ final class Refusal extends Exception {
                 Problem.REQUEST_TIMEOUT, "the request body did not arrive within " + limit.toMillis() + " ms");
     }
 
-    static Refusal unsupported() {
+    /** It is stored for a handler that has ended without a response. */
+    static Refusal handlerFailed() {
         return new Refusal(
-                Problem.REPEATABILITY_UNSUPPORTED,
-                "requests with this method are not protected: send the request without the header, once");
+                Problem.HANDLER_FAILED,
+                "the service failed while it executed this request, and the work may have happened: "
+                        + "look up its result before you send it again under a new key");
     }
 
     static Refusal notComparable() {
@@ -135,6 +137,9 @@ final class Refusal extends Exception {
         var response = Json.object("status", stored.status());
         response.put("sha256", stored.header(Envelopes.BODY_SHA256).orElse(null));
         refusal.members.putAll(Json.object("reason", reason, "response", response));
+        if (Envelopes.isFailure(stored)) {
+            refusal.headers.add(Marks.UNKNOWN_OUTCOME);
+        }
         if (isSealed) {
             refusal.members.put("sealed", true);
         }
@@ -146,6 +151,13 @@ final class Refusal extends Exception {
         if (outcome instanceof Outcome.Mismatch) {
             return new Refusal(
                     Problem.KEY_REUSED, "the key was used for another request: use a new key for a new operation");
+        }
+        if (outcome instanceof Outcome.OtherCaller) {
+            return new Refusal(
+                    Problem.OTHER_CALLER,
+                    "the key was first used with other credentials or another host name, and that request may have "
+                            + "been executed: if it was yours, look up its result, and do not send it again under a "
+                            + "new key");
         }
         if (outcome instanceof Outcome.InProgress running) {
             return new Refusal(
@@ -216,7 +228,10 @@ final class Refusal extends Exception {
 
     /** The epoch may be null. */
     Envelope response(Options options, String epoch) {
-        int status = problem.status(options);
+        return response(options, epoch, problem.status(options));
+    }
+
+    Envelope response(Options options, String epoch, int status) {
         String page = options.pages + problem.code;
         var body = Json.object("type", page, "title", problem.title, "status", status, "detail", getMessage());
         body.put("code", problem.code);

@@ -16,8 +16,14 @@ public final class Responses {
 
     /** Sends an envelope, such as a receipt. Its headers replace those with the same name. */
     public static void send(HttpServletResponse response, Envelope envelope) throws IOException {
+        send(response, envelope, () -> {});
+    }
+
+    /** What {@code mark} sets replaces the headers of the envelope. */
+    static void send(HttpServletResponse response, Envelope envelope, Runnable mark) throws IOException {
         response.setStatus(envelope.status());
         setHeaders(response, envelope.headers());
+        mark.run();
         // The length 0 would commit the response before the filters in front have added their headers.
         if (envelope.body().length > 0) {
             response.setContentLength(envelope.body().length);

@@ -1,19 +1,17 @@
 package holdfast.servlet;
 
-import holdfast.Disposition;
 import holdfast.Header;
 import holdfast.internal.Envelopes;
+import holdfast.servlet.Contract.OnLapse;
 import java.time.Duration;
 import java.util.Objects;
 import java.util.Set;
+import java.util.function.BooleanSupplier;
 
 /** What applies to one request: the contract of its endpoint, with the overrides of the filter. */
 record Rules(Options options, Contract contract, boolean isWebhook, boolean isUnverified) {
-    /** The client sends the same key again: later, or after it has done what is requested. */
-    private static final Set<Integer> UNSTORED =
-            Set.of(307, 308, 401, 402, 403, 407, 408, 409, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431);
-    /** Statuses with which a rate limiter, a proxy or a body parser turns a request away before its handler. */
-    private static final Set<Integer> TURNED_AWAY = Set.of(407, 411, 415, 417, 421, 425, 426, 428, 429, 431);
+    /** These refuse the form or the address of a message, before its handler has run. */
+    private static final Set<Integer> OF_FORM = Set.of(307, 308, 407, 411, 415, 417, 421, 425, 426, 428, 431);
     /** No sender delivers an event again after it. */
     private static final Duration WEBHOOK_RETENTION = Duration.ofDays(31);
 
@@ -60,70 +58,96 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
                 options.maxRequestBytes, isWebhook ? Envelopes.MAX_BODY_BYTES : DEFAULT_REQUEST_BYTES);
     }
 
-    Ending ending(int status) {
-        if (stores(status)) {
-            return Ending.STORED;
-        }
-        if (!isFailure(status)) {
-            return isRedirect(status) || status / 100 == 4 ? Ending.RELEASED : Ending.LAPSES;
-        }
-        return endingOfFailure();
+    /** Whether a key runs again after an attempt without an outcome. */
+    boolean regrants() {
+        return contract.onLapse() == OnLapse.REGRANT || (contract.onLapse() == OnLapse.DEFAULT && options.isRepeatable);
     }
 
-    /** No code releases the key: 0.7.0 stored every gRPC-Web response, so handlers may return any after an effect. */
-    Ending endingOfCall(int code) {
-        boolean isStored = switch (code) {
-            // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE
-            case 0, 3, 5, 6, 9, 11 -> true;
-            // PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED. Under hold a failure needs a person, and any
-            // caller without credentials could cause one.
-            case 7, 12, 16 -> !contract.regrants();
-            default -> options.profile == Profile.STRIPE;
-        };
-        return isStored ? Ending.STORED : endingOfUnknownEffect();
+    Ending ending(Answer answer, BooleanSupplier hasCredentials) {
+        Ending own = endingOfOwn(answer, hasCredentials);
+        boolean runsAgain = own == Ending.RELEASED || own == Ending.REFUSED;
+        boolean isForeign =
+                answer.isPassedOn() && !isRedirect(answer.status()) && (runsAgain || answer.status() == 429);
+        return isForeign ? endingOfFailure(500, listsStatuses(answer.isCall())) : own;
+    }
+
+    /** Whether {@code handler-failed} is stored for a handler that throws. */
+    boolean storesException() {
+        return contract.onLapse() == OnLapse.DEFAULT
+                && !regrants()
+                && options.onFailure == OnFailure.POLICY
+                && !listsStatuses(false);
     }
 
     /**
      * For a failure that {@link OnFailure} does not vouch for, as of an importer whose body broke. It never releases.
      */
     Ending endingOfUnknownEffect() {
-        return endingOfFailure() == Ending.LAPSES ? Ending.LAPSES : Ending.FAILED;
-    }
-
-    Disposition disposition(int status) {
-        return ending(status).disposition();
+        return options.onFailure == OnFailure.LAPSE ? Ending.LAPSES : Ending.FAILED;
     }
 
     boolean stores(Header header) {
         // A body cannot be read without its type and encoding.
-        return (Head.describesBody(header) || contract.headers().contains(header.name()))
-                && !Envelopes.isNeverStored(header.name());
+        return (Head.describesBody(header) || contract.storesHeader(header.name()))
+                && !Envelopes.isNeverStored(header.name())
+                && Envelopes.isValid(header);
     }
 
-    private Ending endingOfFailure() {
-        return switch (options.onFailure) {
-            case POLICY -> contract.regrants() ? Ending.FAILED : Ending.LAPSES;
-            case RELEASE -> Ending.RELEASED;
-            case LAPSE -> Ending.LAPSES;
+    private Ending endingOfOwn(Answer answer, BooleanSupplier hasCredentials) {
+        int status = answer.status();
+        boolean hasList = listsStatuses(answer.isCall());
+        if (hasList && (isWebhook ? status / 100 == 2 : contract.statuses().contains(status))) {
+            return endingOfStored(status, hasCredentials);
+        }
+        if (OF_FORM.contains(status) || (answer.invitesRetry() && (status / 100 == 4 || status == 503))) {
+            return Ending.RELEASED;
+        }
+        if (isFailure(status)) {
+            return endingOfFailure(status, hasList);
+        }
+        if (status < 200 || (status < 400 && hasList)) {
+            return Ending.LAPSES;
+        }
+        // A forgery must not hold the id of a real event. After any other status a sender retries, so it proves
+        // nothing.
+        if (isWebhook && !(isUnverified && (status == 401 || status == 403))) {
+            return endingOfFailure(status, true);
+        }
+        return hasList ? Ending.RELEASED : endingOfStored(status, hasCredentials);
+    }
+
+    private Ending endingOfStored(int status, BooleanSupplier hasCredentials) {
+        return switch (status) {
+            // Without credentials, anyone could fill the store with these.
+            case 401 -> hasCredentials.getAsBoolean() ? Ending.REFUSED : Ending.RELEASED;
+            case 402 -> options.profile == Profile.STRIPE ? Ending.STORED : Ending.REFUSED;
+            case 403 -> Ending.REFUSED;
+            default -> isFailure(status) ? Ending.STORED_FAILURE : Ending.STORED;
         };
     }
 
-    /** Whether a status leaves open what was executed. A webhook's sender retries after any, so few are proof. */
-    private boolean isFailure(int status) {
-        // A forgery must not hold the id of a real event.
-        boolean refusesSignature = isUnverified && (status == 401 || status == 403);
-        boolean isTurnedAway = refusesSignature || TURNED_AWAY.contains(status);
-        return status == 408 || status / 100 == 5 || (isWebhook && status / 100 == 4 && !isTurnedAway);
+    private Ending endingOfFailure(int status, boolean hasList) {
+        if (options.profile == Profile.STRIPE && !hasList && status != 408) {
+            return Ending.STORED_FAILURE;
+        }
+        return switch (options.onFailure) {
+            case RELEASE -> Ending.RELEASED;
+            case LAPSE -> Ending.LAPSES;
+            case POLICY -> {
+                if (regrants()) {
+                    yield Ending.FAILED;
+                }
+                yield contract.onLapse() == OnLapse.DEFAULT && !hasList ? Ending.STORED_FAILURE : Ending.LAPSES;
+            }
+        };
     }
 
-    private boolean stores(int status) {
-        if (isWebhook) {
-            return status / 100 == 2;
-        }
-        if (contract.statuses() != null) {
-            return contract.statuses().contains(status);
-        }
-        return (status >= 200 && status < 500 && !UNSTORED.contains(status))
-                || (options.profile == Profile.STRIPE && (status == 402 || status / 100 == 5));
+    private boolean listsStatuses(boolean isCall) {
+        return isWebhook || (contract.statuses() != null && !isCall);
+    }
+
+    /** A timeout filter answers 408 after the handler has begun. */
+    private static boolean isFailure(int status) {
+        return status >= 500 || status == 408;
     }
 }

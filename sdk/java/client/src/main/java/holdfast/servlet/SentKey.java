@@ -9,6 +9,9 @@ import java.util.List;
 
 /** The key of a request, and the header value that responses echo. */
 record SentKey(String key, String line) {
+    /** The id of a webhook would be in a list that is empty, as when a sender tests the address. */
+    static final SentKey NO_EVENT = new SentKey(null, null);
+
     /** Returns null if the request lacks the header. */
     static SentKey ofHeader(Head head, String name) throws Refusal {
         List<String> lines = head.values(name);

@@ -1,6 +1,5 @@
 package holdfast.servlet;
 
-import holdfast.Disposition;
 import holdfast.Outcome;
 import holdfast.Reservation;
 import holdfast.StoreException;
@@ -21,10 +20,12 @@ final class Shadow {
     private final IdempotencyFilter.Shared shared;
     private final Rules rules;
     private final Verdict verdict;
+    private final Head head;
     private final BodyProgress progress;
-    private final CompletableFuture<Integer> status = new CompletableFuture<>();
+    private final CompletableFuture<Answer> status = new CompletableFuture<>();
 
-    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict, BodyProgress progress) {
+    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict, BodyProgress progress, Head head) {
+        this.head = head;
         this.shared = shared;
         this.rules = rules;
         this.verdict = verdict;
@@ -36,8 +37,9 @@ final class Shadow {
             verdict.report("unseen");
             return;
         }
-        Reservation own =
-                real.withKey("observed." + Bytes.sha256Hex(real.key())).withWaitFor(Duration.ZERO);
+        Reservation own = real.withKey("observed." + Bytes.sha256Hex(real.key()))
+                .withWaitFor(Duration.ZERO)
+                .withRepeatable(true);
         shared.store().caller().tasks().run(() -> {
             try {
                 observe(shared.store().reserve(own, product, null));
@@ -49,14 +51,16 @@ final class Shadow {
         });
     }
 
-    /** The status is null if the application has failed. Only the first call counts. */
-    void finish(Integer answered) {
+    /** The answer is null if the application has failed. Only the first call counts. */
+    void finish(Answer answered) {
         status.complete(answered);
     }
 
     private void observe(Store.Reserved reserved) {
         if (reserved.outcome() instanceof Outcome.Replay replay) {
             verdict.replayed(replay);
+        } else if (reserved.outcome() instanceof Outcome.OtherCaller) {
+            verdict.report(Problem.KEY_REUSED.code);
         } else if (reserved.grant() == null) {
             verdict.report(Refusal.of(reserved.outcome()).problem.code);
         } else {
@@ -65,18 +69,20 @@ final class Shadow {
         }
     }
 
-    private Disposition disposition(int answered) {
-        return progress.spoils(answered) ? rules.endingOfUnknownEffect().disposition() : rules.disposition(answered);
+    private Ending ending(Answer answered) {
+        return progress.spoils(answered.status())
+                ? rules.endingOfUnknownEffect()
+                : rules.ending(answered, head::hasCredentials);
     }
 
-    private String settle(Grant grant, Integer answered) {
+    private String settle(Grant grant, Answer answered) {
         Deadline limit = Deadline.in(rules.options().recordLimit);
-        return switch (answered == null ? Disposition.LAPSES : disposition(answered)) {
-            case STORED -> {
+        return switch (answered == null ? Ending.LAPSES : ending(answered)) {
+            case STORED, STORED_FAILURE -> {
                 grant.complete(Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED, null), limit);
                 yield "executed";
             }
-            case RELEASED -> grant.release(limit) ? "released" : "unknown";
+            case RELEASED, REFUSED, FAILED -> grant.release(limit) ? "released" : "unknown";
             case LAPSES -> {
                 grant.lapse();
                 yield answered == null ? "died" : "unknown";

@@ -27,4 +27,9 @@ final class UnverifiedWebhook extends KeySource {
     String place() {
         return members == null ? "the header " + header : members.place();
     }
+
+    @Override
+    boolean hasKeyHeader(Head head) {
+        return header != null && !head.values(header).isEmpty();
+    }
 }

@@ -86,11 +86,6 @@ final class Webhook extends KeySource {
         return "the id of the delivery";
     }
 
-    /** Returns a MAC of the text under each secret. */
-    List<byte[]> macs(String text) {
-        return keys.stream().map(key -> sign(key, text, new byte[0])).toList();
-    }
-
     /** Svix sends the same headers under its own name. The two sets are never mixed. */
     private static String standardPrefix(Head head) {
         return head.single("webhook-signature").isEmpty() ? "svix-" : "webhook-";

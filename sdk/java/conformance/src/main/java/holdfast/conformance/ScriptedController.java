@@ -115,7 +115,8 @@ class ScriptedController {
     private Reservation job(HttpServletRequest request, byte[] body) {
         return Reservation.of(request.getHeader("idempotency-key"), Fingerprint.of(body))
                 .withTenant(mounts.tenant(request))
-                .withEndpoint("POST " + request.getRequestURI());
+                .withEndpoint("POST " + request.getRequestURI())
+                .withRepeatable("true".equals(request.getHeader("conformance-repeatable")));
     }
 
     private Envelope work(HttpServletRequest request, byte[] body, Execution execution) throws IOException {

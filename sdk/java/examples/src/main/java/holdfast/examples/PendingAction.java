@@ -117,12 +117,14 @@ public final class PendingAction {
     private static boolean isFinal(Response response, String body) {
         int status = response.code();
         String keyStatus = response.header("Idempotency-Status");
+        // These refuse the caller, so they say nothing about an earlier send. The user signs in, and the retry runs.
+        if (status == 401 || status == 403 || status == 407) {
+            return false;
+        }
         if ("executed".equals(keyStatus) || "true".equals(response.header("Idempotent-Replayed"))) {
             return true;
         }
-        // These refuse the caller before the key is looked at, so they say nothing about an earlier send.
-        boolean refusesCaller = status == 401 || status == 403 || status == 407;
-        if (status >= 500 || refusesCaller || "unknown".equals(keyStatus) || invitesRetry(response)) {
+        if (status >= 500 || "unknown".equals(keyStatus) || invitesRetry(response)) {
             return false;
         }
         return (status != 409 && status != 423) || !OPEN_PROBLEM.matcher(body).find();

@@ -131,6 +131,9 @@ public final class HoldfastAutoConfiguration {
             if (filter.sharedKeys()) {
                 builder.sharedKeys();
             }
+            if (filter.repeatable()) {
+                builder.repeatable();
+            }
             customizers.orderedStream().forEach(customizer -> customizer.customize(builder));
             var registration = new FilterRegistrationBean<>(builder.build());
             registration.setDispatcherTypes(EnumSet.copyOf(IdempotencyFilter.DISPATCHER_TYPES));

@@ -33,14 +33,16 @@ public record HoldfastProperties(
      * @param order Order of the filter. By default it is behind all others, and so behind any authentication.
      * @param profile Conventions of the callers.
      * @param stage Stage that overrides the policies.
-     * @param sharedKeys Whether authenticated callers share their keys, and so their responses.
+     * @param sharedKeys Whether all callers share their keys, and so their responses.
+     * @param repeatable Whether the handlers are safe to repeat, so that a retry runs after a failure or a crash.
      */
     public record Filter(
             @DefaultValue("true") boolean enabled,
             @DefaultValue("2147483647") int order,
             @DefaultValue("default") Profile profile,
             Stage stage,
-            boolean sharedKeys) {}
+            boolean sharedKeys,
+            boolean repeatable) {}
 
     @Override
     public String toString() {

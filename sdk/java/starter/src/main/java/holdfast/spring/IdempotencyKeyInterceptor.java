@@ -17,11 +17,11 @@ import java.net.ConnectException;
 import java.net.UnknownHostException;
 import java.net.http.HttpConnectTimeoutException;
 import java.time.Duration;
-import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.UUID;
+import java.util.function.BiConsumer;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpMethod;
 import org.springframework.http.HttpRequest;
@@ -34,17 +34,19 @@ import org.springframework.http.client.ClientHttpResponse;
  * services that honour keys.
  *
  * <p>Within an {@link Execution} the key is a child key, the same in every attempt. So is that of a call with a
- * {@link #STEP} in a task that the execution has passed to one of Spring's executors. Elsewhere it is random, so a
- * retry loop above the client has to make the key itself, and set it as the header {@code Idempotency-Key}.
+ * {@link #STEP} in a task that the execution has passed to one of Spring's executors. Elsewhere it is random, and a
+ * call takes over the key of an equal one that got no final answer in the last 10 minutes.
  */
 public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterceptor {
     /**
-     * The request attribute that names the step of a call. Default: method and URL without the query, so two calls of
-     * one URL in one execution need names.
+     * The request attribute that names the step of a call. Default: method and URL without the query, so a second call
+     * of one URL in one execution throws unless it has a name, or the first has failed.
      */
     public static final String STEP = "holdfast.step";
 
     private static final String KEY = "idempotency-key";
+    private static final String SHOULD_RETRY = "stripe-should-retry";
+    private static final int NO_RESPONSE = 0;
     private static final int MAX_HOSTS = 1024;
     /** A response that requests a longer pause is returned. */
     private static final Duration MAX_RETRY_AFTER = Duration.ofSeconds(30);
@@ -55,6 +57,10 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
     private final RecentMap<String, RetryBudget> budgets = new RecentMap<>(MAX_HOSTS);
     private final RecentMap<String, Boolean> originsWithOwnKeys = new RecentMap<>(MAX_HOSTS);
     private final UnansweredCalls unanswered = new UnansweredCalls();
+
+    private interface Send {
+        ClientHttpResponse run() throws IOException;
+    }
 
     public IdempotencyKeyInterceptor() {
         this(RetryPolicy.DEFAULT);
@@ -77,26 +83,86 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
             throws IOException {
         String origin = request.getURI().getScheme() + "://"
                 + request.getURI().getRawAuthority().replaceFirst(".*@", "");
-        boolean hasRandomKey = addHeaders(request, origin);
-        String key = request.getHeaders().getFirst(KEY);
-        if (key == null) {
-            return next.execute(request, body);
+        boolean needsKey = needsKey(request) && request.getHeaders().getFirst(KEY) == null;
+        boolean isNamed = request.getAttributes().containsKey(STEP);
+        String step = request.getAttributes()
+                .getOrDefault(
+                        STEP,
+                        request.getMethod() + " " + origin + request.getURI().getRawPath())
+                .toString();
+        // Tasks that call one URL in parallel would share the default step.
+        Execution parent = (isNamed ? ThreadContext.ownOrSubmitter() : ThreadContext.own()).orElse(null);
+        if (parent == null) {
+            return needsKey ? sendWithRandomKey(request, body, next, origin) : execute(request, body, next, origin);
         }
-        if (hasRandomKey) {
-            unanswered.warnIfRepeated(request, body, origin);
+        if (needsKey(request) && (isNamed || !needsKey)) {
+            checkKey(request.getHeaders().getFirst(KEY), parent, step, origin);
         }
-        boolean isAnswered = false;
+        parent.headers(step).forEach((name, value) -> {
+            if ((needsKey || !name.equals(KEY)) && request.getHeaders().getFirst(name) == null) {
+                request.getHeaders().set(name, value);
+            }
+        });
+        if (isNamed || !needsKey) {
+            return execute(request, body, next, origin);
+        }
+        // Three equal gift cards would otherwise be one card, reported three times.
+        if (!parent.state().tryBeginUnnamedCall(step)) {
+            throw new IllegalStateException("this execution has already sent a " + request.getMethod()
+                    + " to this URL, so a second one would not be executed: name its step with the attribute "
+                    + "IdempotencyKeyInterceptor.STEP. " + KeyAdvice.REPEATS_CALL);
+        }
+        return watch(() -> execute(request, body, next, origin), (status, headers) -> {
+            if (status == NO_RESPONSE || status == 300 || status > 303) {
+                parent.state().failUnnamedCall(step);
+            }
+        });
+    }
+
+    private ClientHttpResponse sendWithRandomKey(
+            HttpRequest request, byte[] body, ClientHttpRequestExecution next, String origin) throws IOException {
+        ThreadContext.warnIfLost("an outgoing call gets a random key");
+        String target = UnansweredCalls.target(request);
+        UnansweredCalls.Entry earlier = unanswered.take(target, body).orElse(null);
+        String key = earlier == null ? Keys.toHeader(UUID.randomUUID().toString()) : earlier.key();
+        request.getHeaders().set(KEY, key);
+        return watch(() -> execute(request, body, next, origin), (status, headers) -> {
+            if (status == NO_RESPONSE || !isFinal(status, headers, earlier != null)) {
+                unanswered.add(target, body, key, earlier == null ? null : earlier.expiresAt());
+            }
+        });
+    }
+
+    /**
+     * Tells {@code ended} the response, and {@link #NO_RESPONSE} if there is none or the body of a success breaks off.
+     */
+    private static ClientHttpResponse watch(Send send, BiConsumer<Integer, HttpHeaders> ended) throws IOException {
+        Runnable failed = () -> ended.accept(NO_RESPONSE, new HttpHeaders());
+        ClientHttpResponse response;
         try {
-            ClientHttpResponse response = send(request, body, next, origin);
-            isAnswered = !leavesOutcomeOpen(response.getStatusCode().value(), response.getHeaders());
+            response = send.run();
+        } catch (IOException | RuntimeException e) {
+            failed.run();
+            throw e;
+        }
+        ended.accept(response.getStatusCode().value(), response.getHeaders());
+        return response.getStatusCode().is2xxSuccessful() ? new WatchedResponse(response, failed) : response;
+    }
+
+    private ClientHttpResponse execute(HttpRequest request, byte[] body, ClientHttpRequestExecution next, String origin)
+            throws IOException {
+        String key = request.getHeaders().getFirst(KEY);
+        try {
+            ClientHttpResponse response = key == null ? next.execute(request, body) : send(request, body, next, origin);
+            int status = response.getStatusCode().value();
+            ThreadContext.ownOrSubmitter()
+                    .ifPresent(execution -> execution.state().noteReceived(status));
             return response;
         } catch (IOException | RuntimeException e) {
-            e.addSuppressed(new KeyOfCall(key));
-            throw e;
-        } finally {
-            if (hasRandomKey && !isAnswered) {
-                unanswered.add(request, body);
+            if (key != null) {
+                e.addSuppressed(new KeyOfCall(key));
             }
+            throw e;
         }
     }
 
@@ -139,41 +205,16 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         return error;
     }
 
-    /** Returns whether the request has got a random key. */
-    private boolean addHeaders(HttpRequest request, String origin) {
-        boolean needsKey = HttpMethod.POST.equals(request.getMethod()) || HttpMethod.PATCH.equals(request.getMethod());
-        Object step = request.getAttributes()
-                .getOrDefault(
-                        STEP,
-                        request.getMethod() + " " + origin + request.getURI().getRawPath());
-        // Tasks that call one URL in parallel would share the default step, and all but one would be replayed.
-        Optional<Execution> parent =
-                request.getAttributes().containsKey(STEP) ? ThreadContext.ownOrSubmitter() : ThreadContext.own();
-        boolean getsRandomKey =
-                parent.isEmpty() && needsKey && request.getHeaders().getFirst(KEY) == null;
-        if (getsRandomKey) {
-            ThreadContext.warnIfLost("an outgoing call gets a random key");
-        }
-        if (needsKey) {
-            parent.ifPresent(execution -> checkKey(request.getHeaders().getFirst(KEY), execution, step, origin));
-        }
-        Map<String, String> headers = parent.map(execution -> execution.headers(step.toString()))
-                .orElseGet(() -> Map.of(KEY, Keys.toHeader(UUID.randomUUID().toString())));
-        headers.forEach((name, value) -> {
-            if ((needsKey || !name.equals(KEY)) && request.getHeaders().getFirst(name) == null) {
-                request.getHeaders().set(name, value);
-            }
-        });
-        return getsRandomKey;
+    private static boolean needsKey(HttpRequest request) {
+        return HttpMethod.POST.equals(request.getMethod()) || HttpMethod.PATCH.equals(request.getMethod());
     }
 
     /** It only warns: a repeated step may be a retry, and a key of the call's own may be a stable one. */
-    private void checkKey(String own, Execution execution, Object step, String origin) {
+    private void checkKey(String own, Execution execution, String step, String origin) {
         if (own == null) {
             if (execution
                     .state()
-                    .repeatsStepInTask(
-                            step.toString(), ThreadContext.submitter().isPresent())) {
+                    .repeatsStepInTask(step, ThreadContext.submitter().isPresent())) {
                 Warnings.warnWithStack("an outgoing call has the key of an earlier call, and is not executed again: "
                         + "unless it is a retry, give it its own step. " + KeyAdvice.REPEATS_CALL);
             }
@@ -193,20 +234,36 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         }
     }
 
-    /** Returns null if the response is final. */
+    /** Returns null if no retry helps. */
     private static Duration requestedDelay(int status, HttpHeaders headers) {
-        String advice = headers.getFirst("stripe-should-retry");
+        String advice = headers.getFirst(SHOULD_RETRY);
         boolean isTemporary = RETRIED_STATUSES.contains(status) || isInProgress(status, headers);
-        if (status < 400 || !(advice == null ? isTemporary && !isStored(headers) : advice.equalsIgnoreCase("true"))) {
+        if (status < 400
+                || isStored(headers)
+                || isUnknown(headers)
+                || !(advice == null ? isTemporary : advice.equalsIgnoreCase("true"))) {
             return null;
         }
         Duration delay = retryAfter(headers);
         return delay.compareTo(MAX_RETRY_AFTER) > 0 ? null : delay;
     }
 
-    /** After a timeout, the resends of a slow request end with its key in progress. */
-    private static boolean leavesOutcomeOpen(int status, HttpHeaders headers) {
-        return (status >= 500 || isInProgress(status, headers)) && !isStored(headers);
+    /** Whether a response ends its operation: it neither invites a retry, nor leaves open whether the work happened. */
+    private static boolean isFinal(int status, HttpHeaders headers, boolean isRetry) {
+        // These may refuse the caller before the key is looked at, so they say nothing about an earlier send.
+        if (isUnknown(headers) || (isRetry && (status == 401 || status == 403 || status == 407))) {
+            return false;
+        }
+        // Holdfast's own 409s have the advice, and after each of them a new key could repeat the work.
+        boolean isKeyInUse = isInProgress(status, headers) || (status == 409 && headers.getFirst(SHOULD_RETRY) != null);
+        boolean isOpen = status >= 500
+                || RETRIED_STATUSES.contains(status)
+                || "unknown".equals(headers.getFirst("idempotency-status"));
+        return isStored(headers) || !(isOpen || isKeyInUse);
+    }
+
+    private static boolean isUnknown(HttpHeaders headers) {
+        return "unknown".equals(headers.getFirst("idempotency-outcome"));
     }
 
     private static boolean isInProgress(int status, HttpHeaders headers) {

@@ -38,7 +38,13 @@ public @interface Idempotent {
 
     /**
      * Exceptions which mean that nothing was executed. After any other, and after one that has released the key of an
-     * inner call, the next call is flagged or held.
+     * inner call, the key is held, unless the method is {@link #repeatable}.
      */
     Class<? extends Throwable>[] releaseFor() default {};
+
+    /**
+     * States that the method is safe to repeat: after an exception or a crash the next call runs as a possible
+     * duplicate. The severity {@code critical}, or a policy with {@code hold}, overrules it.
+     */
+    boolean repeatable() default false;
 }

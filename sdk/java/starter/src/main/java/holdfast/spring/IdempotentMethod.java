@@ -3,11 +3,14 @@ package holdfast.spring;
 import holdfast.Execution;
 import holdfast.Keys;
 import holdfast.internal.Warnings;
+import java.io.InputStream;
+import java.io.Reader;
 import java.lang.reflect.AnnotatedElement;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.lang.reflect.Type;
 import java.util.Arrays;
+import java.util.Iterator;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletionStage;
@@ -32,8 +35,17 @@ import org.springframework.util.ClassUtils;
 final class IdempotentMethod {
     private static final SpelExpressionParser PARSER = new SpelExpressionParser();
     private static final ParameterNameDiscoverer NAMES = new DefaultParameterNameDiscoverer();
-    private static final List<Class<?>> LAZY_TYPES =
-            List.of(Future.class, CompletionStage.class, Callable.class, Flow.Publisher.class, BaseStream.class);
+    private static final List<Class<?>> LAZY_TYPES = List.of(
+            Future.class,
+            CompletionStage.class,
+            Callable.class,
+            Flow.Publisher.class,
+            BaseStream.class,
+            Iterator.class,
+            InputStream.class,
+            Reader.class);
+
+    private static final String LAZY = "works after it has returned: return the result itself";
 
     private final Method method;
     private final Idempotent options;
@@ -59,11 +71,7 @@ final class IdempotentMethod {
         refuseIf(
                 (method.getModifiers() & (Modifier.PRIVATE | Modifier.STATIC | Modifier.FINAL)) != 0,
                 "is private, static or final, so no proxy can protect it");
-        refuseIf(
-                LAZY_TYPES.stream().anyMatch(lazy -> lazy.isAssignableFrom(result))
-                        || ReactiveAdapterRegistry.getSharedInstance().getAdapter(result) != null
-                        || KotlinDetector.isSuspendingFunction(method),
-                "works after it has returned: return the result itself");
+        refuseIf(isLazy(result) || KotlinDetector.isSuspendingFunction(method), LAZY);
         refuseIf(
                 result.getName().matches("org\\.springframework\\.(http|web)\\..*"),
                 "returns an HTTP response: leave it to the filter");
@@ -101,6 +109,11 @@ final class IdempotentMethod {
         return compared;
     }
 
+    /** The declared type may hide that a result has yet to do its work, and so must not complete the key. */
+    void checkResult(Object result) {
+        refuseIf(result != null && isLazy(result.getClass()), LAZY);
+    }
+
     /** An exception releases one key: that of the innermost job. */
     boolean statesNoEffect(Throwable error, Execution execution) {
         return Arrays.stream(options.releaseFor()).anyMatch(type -> type.isInstance(error))
@@ -115,5 +128,10 @@ final class IdempotentMethod {
         if (condition) {
             throw new IllegalStateException("@Idempotent " + ClassUtils.getQualifiedMethodName(method) + " " + problem);
         }
+    }
+
+    private static boolean isLazy(Class<?> result) {
+        return LAZY_TYPES.stream().anyMatch(lazy -> lazy.isAssignableFrom(result))
+                || ReactiveAdapterRegistry.getSharedInstance().getAdapter(result) != null;
     }
 }

@@ -37,10 +37,9 @@ final class IdempotentMethodCheck implements BeanPostProcessor {
         }
         String own = ClassUtils.getQualifiedMethodName(declared, type);
         String first = methodByName.putIfAbsent(method.options().name(), own);
-        if (first != null && !first.equals(own)) {
-            method.warn("has the same name as " + first
-                    + ", so only one of them runs for a key: rename it if it has another effect. A new name "
-                    + KeyAdvice.CHANGES_KEYS);
-        }
+        method.refuseIf(
+                first != null && !first.equals(own),
+                "has the same name as " + first + ", so only one of them would run for a key: rename it, or let "
+                        + "both call one method. A new name " + KeyAdvice.CHANGES_KEYS);
     }
 }

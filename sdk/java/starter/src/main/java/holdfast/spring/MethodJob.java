@@ -44,12 +44,14 @@ final class MethodJob {
         String text = json.write(payload, null);
         Reservation reservation = Reservation.of(key, Fingerprint.ofJson(text))
                 .withEndpoint(method.options().name())
+                .withRepeatable(method.options().repeatable())
                 .withWaitFor(Duration.ofMillis(method.options().waitMillis()))
                 .withWorkLimit(Duration.ofMillis(method.options().workLimitMillis()));
         OmittedFields omitted = OmittedFields.find(method, payload, text);
         var returned = new AtomicReference<>();
         Result result = client.run(reservation, execution -> {
             returned.set(proceed(invocation, execution, caller));
+            method.checkResult(returned.get());
             if (caller == CallerTransaction.OF_LISTENER) {
                 execution.state().storeAfter(CallerTransaction.commit());
             }

@@ -66,8 +66,9 @@ final class MethodRuns implements TransactionSynchronization {
     private Object run(MethodInvocation invocation) throws Throwable {
         if (state != State.NOTHING_EXECUTED) {
             execution.state().markRepeated();
-            method.warn("is run again by advice inside its protection, which no policy can hold: "
-                    + "give that advice @Order(0)");
+            String problem = "is run again by advice inside its protection: give that advice @Order(0)";
+            method.refuseIf(execution.grant().facts().holds(), problem);
+            method.warn(problem);
         }
         Object result;
         try {

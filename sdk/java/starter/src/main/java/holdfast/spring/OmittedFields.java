@@ -26,26 +26,24 @@ import org.springframework.core.annotation.AnnotatedElementUtils;
 final class OmittedFields {
     private static final String HEADER = "omitted-fields-sha256";
 
-    private final IdempotentMethod method;
     /** By their paths. A field that is null is left out, so that a new one changes no digest. */
     private final Map<String, String> digests = new TreeMap<>();
 
     private boolean hasAny;
+    /** Why calls with different arguments could count as the same, or null. */
+    private String problem;
 
-    private OmittedFields(IdempotentMethod method) {
-        this.method = method;
-    }
+    private OmittedFields() {}
 
     static OmittedFields find(IdempotentMethod method, Object payload, String json) {
-        var omitted = new OmittedFields(method);
+        var omitted = new OmittedFields();
         try {
             omitted.visit(payload, Json.parse(json.getBytes(UTF_8)).value(), "");
-            return omitted;
         } catch (RuntimeException e) {
-            method.warn("has arguments whose fields cannot be read, and compares only their JSON: set payload. That "
-                    + KeyAdvice.CHANGES_FINGERPRINTS);
-            return new OmittedFields(method);
+            omitted.problem = "has arguments whose fields cannot be read: set payload. That ";
         }
+        method.refuseIf(omitted.problem != null, omitted.problem + KeyAdvice.CHANGES_FINGERPRINTS);
+        return omitted;
     }
 
     Envelope addTo(Envelope result, String key) {
@@ -96,8 +94,8 @@ final class OmittedFields {
         json.forEach((name, value) -> written.put(DataField.normalize(name.toString()), value));
         List<DataField> fields = DataField.of(owner.getClass());
         if (written.isEmpty() && fields.isEmpty() && DataField.isOfJdk(owner.getClass())) {
-            method.warn("does not compare its argument of " + owner.getClass()
-                    + ", whose JSON is empty: set payload. That " + KeyAdvice.CHANGES_FINGERPRINTS);
+            problem =
+                    "cannot compare its argument of " + owner.getClass() + ", whose JSON is empty: set payload. That ";
         }
         int typeIds = AnnotatedElementUtils.hasAnnotation(owner.getClass(), JsonTypeInfo.class) ? 1 : 0;
         boolean isOpaque = written.size() <= typeIds && fields.stream().noneMatch(DataField::hasGetter);
@@ -116,9 +114,8 @@ final class OmittedFields {
                 visit(value, json, fieldPath);
             } else if (isHidden && value != null) {
                 // It may be a cache, which differs between a call and its retry.
-                method.warn(
-                        "does not compare " + field + ", which has no getter: add one, or @JsonIgnore. A new getter "
-                                + KeyAdvice.CHANGES_FINGERPRINTS);
+                problem = "cannot compare " + field + ", which has no getter: add @JsonIgnore if it does not matter, "
+                        + "or else set payload or add a getter. Either of these ";
             }
         }
     }

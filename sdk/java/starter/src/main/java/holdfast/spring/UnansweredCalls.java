@@ -2,50 +2,73 @@ package holdfast.spring;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import holdfast.Header;
 import holdfast.internal.Bytes;
-import holdfast.internal.RecentMap;
-import holdfast.internal.Tasks;
-import java.lang.System.Logger.Level;
+import holdfast.internal.Deadline;
+import holdfast.internal.Requester;
 import java.security.MessageDigest;
-import java.util.concurrent.atomic.AtomicBoolean;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.List;
+import java.util.Optional;
 import org.springframework.http.HttpRequest;
 
 /**
- * Notices a retry loop above the interceptor, whose tries each get a new random key. It only warns: two equal orders
- * look the same, and with one key the second would never be executed.
+ * The random keys of calls that got no final answer. A retry loop above the interceptor makes such a call again without
+ * a key, and with a new one the service would repeat its effect.
  */
 final class UnansweredCalls {
     private static final int MAX_CALLS = 256;
-    private static final String WARNING = "an outgoing call that had no final answer is made again with a new random "
-            + "key, and may be executed twice: if it is a retry, make the key above the retry loop, and set it as the "
-            + "header Idempotency-Key of every try";
+    /** After this time an equal call is a new operation, such as the next run of a schedule, and no retry. */
+    private static final Duration MAX_AGE = Duration.ofMinutes(10);
 
-    private final RecentMap<String, Boolean> digests = new RecentMap<>(MAX_CALLS);
-    private final AtomicBoolean hasWarned = new AtomicBoolean();
-    /** Until then no body is hashed. */
-    private volatile boolean hasAny;
+    /** The oldest first. */
+    private final Deque<Entry> entries = new ArrayDeque<>();
 
-    /** For a call with a random key that has ended without a final answer. */
-    void add(HttpRequest request, byte[] body) {
-        if (!hasWarned.get()) {
-            digests.put(digest(request, body), true);
-            hasAny = true;
+    record Entry(String digest, String key, Deadline expiresAt) {}
+
+    /** What makes two calls equal, but for their bodies. Later interceptors may add headers, so it is read first. */
+    static String target(HttpRequest request) {
+        List<Header> lines = new ArrayList<>();
+        request.getHeaders()
+                .forEach((name, values) -> values.forEach(value -> lines.add(new Header(name, String.valueOf(value)))));
+        return request.getMethod() + " " + request.getURI() + Requester.credentials(lines) + "\n";
+    }
+
+    /** {@code expiresAt} is null for a whole period. */
+    void add(String target, byte[] body, String key, Deadline expiresAt) {
+        var entry = new Entry(digest(target, body), key, expiresAt == null ? Deadline.in(MAX_AGE) : expiresAt);
+        synchronized (this) {
+            entries.addLast(entry);
+            if (entries.size() > MAX_CALLS) {
+                entries.removeFirst();
+            }
         }
     }
 
-    /** For a call that gets a random key. */
-    void warnIfRepeated(HttpRequest request, byte[] body, String origin) {
-        if (hasAny
-                && !hasWarned.get()
-                && digests.get(digest(request, body)).isPresent()
-                && !hasWarned.getAndSet(true)) {
-            Tasks.LOG.log(Level.WARNING, WARNING + ": origin=" + origin, new Throwable("the stack of the call"));
+    /** Removes the call that this one repeats, so that two equal operations never share a key. */
+    Optional<Entry> take(String target, byte[] body) {
+        synchronized (this) {
+            entries.removeIf(entry -> entry.expiresAt().hasPassed());
+            if (entries.isEmpty()) {
+                return Optional.empty();
+            }
+        }
+        String digest = digest(target, body);
+        synchronized (this) {
+            Optional<Entry> found = entries.stream()
+                    .filter(entry -> entry.digest().equals(digest))
+                    .findFirst();
+            found.ifPresent(entries::remove);
+            return found;
         }
     }
 
-    private static String digest(HttpRequest request, byte[] body) {
+    private static String digest(String target, byte[] body) {
         MessageDigest digest = Bytes.sha256();
-        digest.update((request.getMethod() + " " + request.getURI() + "\n").getBytes(UTF_8));
+        digest.update(target.getBytes(UTF_8));
         return Bytes.hex(digest.digest(body));
     }
 }

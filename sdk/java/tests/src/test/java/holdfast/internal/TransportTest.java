@@ -11,6 +11,8 @@ import holdfast.support.Waiting;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
 import java.net.StandardSocketOptions;
 import java.net.URI;
 import java.net.UnknownHostException;
@@ -33,7 +35,7 @@ class TransportTest {
     void connectionsSendKeepalives() throws IOException {
         try (var node = new ScriptedServer(request -> Envelope.of(200));
                 var tasks = new Tasks();
-                var transport = new Transport(null, Waiting.LIMIT, tasks, new Resolver(InetAddress::getByName))) {
+                var transport = new Transport(null, Waiting.LIMIT, tasks, new Resolver(InetAddress::getAllByName))) {
             var channel = transport.connect(URI.create(node.url()), Deadline.in(Waiting.LIMIT)).channel;
             assertThat(channel.getOption(StandardSocketOptions.SO_KEEPALIVE)).isTrue();
             assertThat(channel.getOption(ExtendedSocketOptions.TCP_KEEPIDLE)).isEqualTo(5);
@@ -47,7 +49,7 @@ class TransportTest {
         var connections = new AtomicInteger();
         var resolver = new Resolver(host -> {
             connections.incrementAndGet();
-            return InetAddress.getLoopbackAddress();
+            return new InetAddress[] {InetAddress.getLoopbackAddress()};
         });
         try (var node = new ScriptedServer(request -> Envelope.of(200));
                 var tasks = new Tasks();
@@ -65,12 +67,33 @@ class TransportTest {
     }
 
     @Test
+    void aNodeIsReachedBehindAddressesThatAreSilentOrRefuse() throws Exception {
+        var addresses = new InetAddress[] {
+            InetAddress.getByName("127.0.0.2"), InetAddress.getByName("127.0.0.3"), InetAddress.getByName("127.0.0.1")
+        };
+        var resolver = new Resolver(host -> addresses);
+        try (var node = new ScriptedServer(request -> Envelope.of(200));
+                var silent = new ServerSocket(URI.create(node.url()).getPort(), 1, addresses[0]);
+                var first = new Socket(addresses[0], silent.getLocalPort());
+                var second = new Socket(addresses[0], silent.getLocalPort());
+                var tasks = new Tasks();
+                var transport = new Transport(null, Duration.ofSeconds(3), tasks, resolver)) {
+            // The backlog is full, so the system drops further connections.
+            assertThat(first.isConnected() && second.isConnected()).isTrue();
+            Reply reply = transport.send(URI.create(node.url()), REQUEST, Deadline.in(Waiting.LIMIT));
+            assertThat(reply.status()).isEqualTo(200);
+            assertThat(resolver.resolve("127.0.0.1", Deadline.in(Waiting.LIMIT)))
+                    .startsWith(addresses[2]);
+        }
+    }
+
+    @Test
     void aLookupThatHangsIsSharedAndEndsEachSendAtItsDeadline() throws Exception {
         var ended = new CompletableFuture<Void>();
         var lookups = new AtomicInteger();
         var resolver = new Resolver(host -> {
             if (lookups.incrementAndGet() > 1) {
-                return InetAddress.getLoopbackAddress();
+                return new InetAddress[] {InetAddress.getLoopbackAddress()};
             }
             Tasks.await(ended, Deadline.in(Waiting.LIMIT));
             throw new UnknownHostException(host);

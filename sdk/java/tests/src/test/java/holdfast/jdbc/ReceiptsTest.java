@@ -18,11 +18,13 @@ import holdfast.internal.Grant;
 import holdfast.internal.Logged;
 import holdfast.junit.DevStore;
 import holdfast.junit.HoldfastExtension;
+import holdfast.servlet.IdempotencyFilter;
 import holdfast.spring.HoldfastAutoConfiguration;
 import holdfast.spring.SpringTransactions;
 import holdfast.support.Jobs;
 import holdfast.support.Postgres;
 import holdfast.support.Program;
+import holdfast.support.ProtectedServlet;
 import holdfast.support.Seeded;
 import java.nio.file.Path;
 import java.sql.Connection;
@@ -100,10 +102,11 @@ class ReceiptsTest {
     void theRetryAfterACrashGetsTheReceipt() throws Exception {
         try (var regranting =
                 HoldfastClient.builder(HoldfastExtension.store().address()).build()) {
-            Execution crashed = Jobs.begin(regranting, job);
+            Execution crashed = Jobs.begin(regranting, job.withRepeatable(true));
             order(crashed);
             Jobs.expire(regranting, crashed);
-            assertThat(regranting.run(job, this::order)).isEqualTo(new Result(PAID, Result.Status.EXECUTED));
+            assertThat(regranting.run(job.withRepeatable(true), this::order))
+                    .isEqualTo(new Result(PAID, Result.Status.EXECUTED));
             assertThat(postgres.orders(job.key())).isOne();
         }
     }
@@ -179,8 +182,7 @@ class ReceiptsTest {
             template.executeWithoutResult(
                     outer -> assertThatThrownBy(() -> ofSpring.transact(execution, work.apply(PAID)))
                             .hasMessageContaining("outside @Transactional"));
-            ofSpring.transact(execution, work.apply(PAID));
-            return ofSpring.transact(execution, work.apply(Envelope.of(204)));
+            return ofSpring.transact(execution, work.apply(PAID));
         });
         assertThat(result).isEqualTo(new Result(PAID, Result.Status.EXECUTED));
         assertThat(postgres.orders(job.key())).isOne();
@@ -244,16 +246,46 @@ class ReceiptsTest {
     @Test
     void whatFollowsARollbackIsCommittedWithTheReceipt() throws Exception {
         client.run(job, execution -> {
-            receipts.transact(execution, connection -> {
+            return receipts.transact(execution, connection -> {
                 assertThat(connection).isInstanceOf(PGConnection.class);
                 insert(connection);
                 connection.rollback();
                 return insert(connection);
             });
-            return order(execution);
         });
         assertThat(postgres.orders(job.key())).isOne();
-        assertThat(logged.text()).contains("its work is not called").hasLineCount(1);
+    }
+
+    @Test
+    void aSecondTransactionIsAnError() throws Exception {
+        client.run(job, execution -> {
+            Envelope receipt = receipts.transact(execution, connection -> {
+                assertThatThrownBy(() -> order(execution)).hasMessageContaining("one transaction");
+                return insert(connection);
+            });
+            assertThatThrownBy(() -> order(execution)).hasMessageContaining("one transaction");
+            return receipt;
+        });
+        assertThat(postgres.orders(job.key())).isOne();
+    }
+
+    @ParameterizedTest
+    @CsvSource({"true", "false"})
+    void aFailureDoesNotDisplaceAReceipt(boolean isThrown, @TempDir Path folder) throws Exception {
+        ProtectedServlet.Handler handler = (request, response) -> {
+            order(Execution.current().orElseThrow());
+            if (isThrown) {
+                throw new IllegalStateException("after the commit");
+            }
+            response.setStatus(500);
+        };
+        try (var plain = HoldfastClient.builder(HoldfastExtension.store().address())
+                        .build();
+                var service = new ProtectedServlet(
+                        folder, handler, IdempotencyFilter.builder(plain).build())) {
+            assertThat(service.post("/", job.key(), new byte[1]).status()).isEqualTo(500);
+            assertThat(Jobs.state(plain, job.key())).isEqualTo(KeyRecord.State.HELD);
+        }
     }
 
     @Test
@@ -274,25 +306,25 @@ class ReceiptsTest {
             Execution crashed = Jobs.begin(client, job);
             try (var binding = crashed.bind()) {
                 executor.submit(() -> order(Execution.current().orElse(null))).get();
-                assertThat(logged.text()).isEmpty();
-                executor.submit(() -> order(Execution.current().orElse(null))).get();
+                assertThatThrownBy(
+                                executor.submit(() -> order(Execution.current().orElse(null)))::get)
+                        .hasMessageContaining("one transaction");
+                assertThatThrownBy(() -> order(crashed)).hasMessageContaining("one transaction");
             }
             Jobs.expire(client, crashed);
             assertThat(worker.recover()).containsValue(ReceiptWorker.Recovery.COMPLETED);
-            assertThat(postgres.orders(job.key())).isEqualTo(2);
-            assertThat(logged.text()).contains("transact writes no receipt");
+            assertThat(postgres.orders(job.key())).isOne();
         }
     }
 
     @ParameterizedTest
-    @CsvSource({"false, none", "false, fails", "false, commits", "true, fails", "true, commits"})
-    void anAuditInAnExecutorDoesNotStandForTheOrder(boolean passesCurrent, String order) throws Exception {
+    @CsvSource({"none", "fails", "commits"})
+    void anAuditInAnExecutorDoesNotStandForTheOrder(String order) throws Exception {
         Execution crashed = Jobs.begin(client, job);
         try (var context = withExecutor();
                 var binding = crashed.bind()) {
             context.getBean(ThreadPoolTaskExecutor.class)
-                    .submit(() -> receipts.transact(
-                            passesCurrent ? Execution.current().orElse(null) : null, connection -> Envelope.of(202)))
+                    .submit(() -> receipts.transact(null, connection -> Envelope.of(202)))
                     .get();
         }
         if (order.equals("commits")) {

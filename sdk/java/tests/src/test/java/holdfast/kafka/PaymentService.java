@@ -56,7 +56,8 @@ final class PaymentService {
     /** The lease outlasts the session, so the next owner of a partition finds records in progress. */
     static Reservation reservation(String id) {
         return Reservation.of(Keys.of("pay", id), Fingerprint.of(id.getBytes(UTF_8)))
-                .withLease(Duration.ofSeconds(5));
+                .withLease(Duration.ofSeconds(5))
+                .withRepeatable(true);
     }
 
     @KafkaListener(topics = "${holdfast.tenant}", groupId = "${holdfast.tenant}", batch = "true")

@@ -1,6 +1,5 @@
 package holdfast.servlet;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 
 import holdfast.Envelope;
@@ -13,11 +12,8 @@ import holdfast.support.ScriptedServer.Received;
 import holdfast.support.Waiting;
 import java.nio.file.Path;
 import java.time.Duration;
-import java.util.HexFormat;
 import java.util.UUID;
 import java.util.concurrent.FutureTask;
-import javax.crypto.Mac;
-import javax.crypto.spec.SecretKeySpec;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
@@ -63,7 +59,7 @@ class GateTest {
     @ParameterizedTest
     @CsvSource({"cut", "502", "overloaded"})
     void aCompletedKeyIsReplayedAndOnlyANewOneRuns(String failure) throws Exception {
-        serve(false);
+        serve();
         assertThat(post(key)).isEqualTo("executed");
         assertThat(node.received("/v1/peek")).isEmpty();
         script = request -> isReserve(request) ? fail(failure) : healthy(request);
@@ -80,7 +76,7 @@ class GateTest {
     })
     void aNodeThatIsCutOffCountsUnlessAHealthyOneAnswers(String failure, boolean isHealthy, String expected)
             throws Exception {
-        serve(false);
+        serve();
         post(key);
         script = request -> switch (request.target()) {
             case "/v1/topology" -> Envelope.json(200, TOPOLOGY.formatted(isHealthy));
@@ -93,7 +89,7 @@ class GateTest {
     @ParameterizedTest
     @CsvSource({"cut", "502"})
     void aRequestRunsIfNoNodeCanBeHeard(String failure) throws Exception {
-        serve(false);
+        serve();
         post(key);
         script = request -> fail(failure);
         assertThat(post(key + "new")).isEqualTo("unprotected");
@@ -101,7 +97,7 @@ class GateTest {
 
     @Test
     void theRefusalsOfAProxyThatPassesOtherCallsAreNoOutage() throws Exception {
-        serve(false);
+        serve();
         post(key);
         script = request -> fail("502");
         var retry = new FutureTask<>(() -> post(key));
@@ -116,7 +112,7 @@ class GateTest {
 
     @Test
     void aRequestRunsIfAMockFakesAnOutageAfterRealCalls() throws Exception {
-        serve(false);
+        serve();
         post(key);
         script = request -> fail("store-unavailable");
         assertThat(post(key + "new")).isEqualTo("unprotected");
@@ -133,7 +129,7 @@ class GateTest {
     })
     void aProxyThatDoesNotPassPeekMakesOnlyAnUnhealthyNodeAnOldOne(boolean isHealthy, String peek, String expected)
             throws Exception {
-        serve(false);
+        serve();
         post(key);
         script = request -> request.target().equals("/v1/topology")
                 ? Envelope.json(200, TOPOLOGY.formatted(isHealthy))
@@ -148,43 +144,17 @@ class GateTest {
         script = request -> request.target().startsWith("/v1/contract")
                 ? healthy(request)
                 : hasTopology && request.target().equals("/v1/topology") ? old : fail("store-unavailable");
-        serve(false);
+        serve();
         assertThat(post(key)).isEqualTo("unprotected");
     }
 
-    @Test
-    void anEventThatASecondReceiverHasCompletedDoesNotRunAgain() throws Exception {
-        serve(true);
-        assertThat(deliver("/busy", key)).isEqualTo("released");
-        assertThat(deliver("/second", key)).isEqualTo("executed");
-        script = request -> isReserve(request) ? null : healthy(request);
-        assertThat(deliver("/second", key)).isEqualTo("503");
-        assertThat(deliver("/second", key + "new")).isEqualTo("unprotected");
-    }
-
-    private void serve(boolean hasWebhooks) throws Exception {
+    private void serve() throws Exception {
         node = new ScriptedServer(request -> script.answer(request));
         client = HoldfastClient.builder(node.url())
                 .retry(new RetryPolicy(1, Duration.ZERO, Duration.ZERO, 0, 0))
                 .build();
         var filter = IdempotencyFilter.builder(client).endpoint(request -> "POST /");
-        if (hasWebhooks) {
-            filter.keySource(request -> KeySource.githubWebhook(request.getRequestURI()));
-        }
-        service = new ProtectedServlet(
-                folder,
-                (request, response) ->
-                        response.setStatus(request.getRequestURI().equals("/busy") ? 429 : 201),
-                filter.build());
-    }
-
-    /** The path of a receiver is also its secret. */
-    private String deliver(String path, String event) throws Exception {
-        Mac mac = Mac.getInstance("HmacSHA256");
-        mac.init(new SecretKeySpec(path.getBytes(UTF_8), "HmacSHA256"));
-        byte[] body = event.getBytes(UTF_8);
-        String signature = "sha256=" + HexFormat.of().formatHex(mac.doFinal(body));
-        return status(service.post(path, event, body, "x-hub-signature-256", signature, "x-github-delivery", event));
+        service = new ProtectedServlet(folder, (request, response) -> response.setStatus(201), filter.build());
     }
 
     private String post(String sentKey) throws Exception {

@@ -28,6 +28,8 @@ class GrpcWebTest {
     private static final Header TYPE = new Header("content-type", "application/grpc-web+proto");
     private static final String MESSAGE = frame(0, "\b\1");
 
+    private static final String PUSHBACK = "grpc-retry-pushback-ms: 0\r\n";
+
     @TempDir
     Path folder;
 
@@ -37,9 +39,8 @@ class GrpcWebTest {
     @Test
     void vectors() throws Exception {
         Vectors.each("grpc-web", "cases", v -> {
-            Integer expected = v.get("code").orNull(code -> code.integer());
-            assertThat(GrpcWeb.status(
-                            Wire.headers(v.get("headers")), v.get("body_base64").bytes()))
+            Integer expected = v.get("code").orNull(number -> number.integer());
+            assertThat(code(Wire.headers(v.get("headers")), v.get("body_base64").bytes()))
                     .isEqualTo(expected);
         });
     }
@@ -59,8 +60,8 @@ class GrpcWebTest {
             }
             List<Header> headers = List.of(isText ? new Header("content-type", "application/grpc-web-text") : TYPE);
             byte[] body = String.join("", frames).getBytes(ISO_8859_1);
-            assertThat(GrpcWeb.status(headers, body)).isEqualTo(expected);
-            Integer damaged = GrpcWeb.status(headers, Seeded.damaged(random, body));
+            assertThat(code(headers, body)).isEqualTo(expected);
+            Integer damaged = code(headers, Seeded.damaged(random, body));
             assertThat(damaged == null ? 0 : damaged).isBetween(0, 16);
         });
     }
@@ -68,15 +69,24 @@ class GrpcWebTest {
     @Test
     void theCodeDecidesWhatARetryGets(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssffsfsfffff");
-            assertThat(retriesOfAllCodes(service, MESSAGE)).isEqualTo("sffsfssffsfsfffff");
+            assertThat(retriesOfAllCodes(service, "", "")).isEqualTo("ssssssssssssrsssr");
+            assertThat(retriesOfAllCodes(service, "", PUSHBACK)).isEqualTo("sssrsrrrrrrrrsrsr");
+            assertThat(retriesOfAllCodes(service, MESSAGE, PUSHBACK)).isEqualTo("sssssssssssssssss");
+        }
+    }
+
+    @Test
+    void aRepeatableCallRunsAgainAfterAFailure(HoldfastClient client) throws Exception {
+        try (var service = serve(IdempotencyFilter.builder(client).repeatable())) {
+            assertThat(retriesOfAllCodes(service, "", "")).isEqualTo("sffsfsssssssrfffr");
+            assertThat(retriesOfAllCodes(service, MESSAGE, "")).isEqualTo("sffsfssffsssfffff");
         }
     }
 
     @Test
     void theProfileOfStripeStoresFailures(HoldfastClient client) throws Exception {
-        try (var service = serve(IdempotencyFilter.builder(client).profile(Profile.STRIPE))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssfssssfsssf");
+        try (var service = serve(IdempotencyFilter.builder(client).repeatable().profile(Profile.STRIPE))) {
+            assertThat(retriesOfAllCodes(service, "", "")).isEqualTo("ssssssssssssrsssr");
         }
     }
 
@@ -99,7 +109,7 @@ class GrpcWebTest {
     @Test
     void aResponseThatIsTooLongIsJudgedOnlyByItsHeaders(HoldfastClient client) throws Exception {
         String large = frame(0, "x".repeat(300_000));
-        try (var service = serve(IdempotencyFilter.builder(client))) {
+        try (var service = serve(IdempotencyFilter.builder(client).repeatable())) {
             assertThat(retryAfter(service, response(large, new Header("grpc-status", "14"))))
                     .isEqualTo('f');
             assertThat(retryAfter(service, response(large + frame(0x80, "grpc-status: 14\r\n"))))
@@ -116,10 +126,11 @@ class GrpcWebTest {
     }
 
     /** From OK to UNAUTHENTICATED, in numerical order. */
-    private String retriesOfAllCodes(ProtectedServlet service, String messages) throws Exception {
+    private String retriesOfAllCodes(ProtectedServlet service, String messages, String trailers) throws Exception {
         var retries = new StringBuilder();
         for (int code = 0; code <= 16; code++) {
-            retries.append(retryAfter(service, response(messages + frame(0x80, "grpc-status: " + code + "\r\n"))));
+            retries.append(
+                    retryAfter(service, response(messages + frame(0x80, "grpc-status: " + code + "\r\n" + trailers))));
         }
         return retries.toString();
     }
@@ -135,6 +146,11 @@ class GrpcWebTest {
             return 's';
         }
         return flags.get(1) ? 'f' : 'r';
+    }
+
+    private static Integer code(List<Header> headers, byte[] body) {
+        GrpcWeb.End end = GrpcWeb.end(headers, body);
+        return end == null ? null : end.code();
     }
 
     private static Envelope response(String body, Header... more) {

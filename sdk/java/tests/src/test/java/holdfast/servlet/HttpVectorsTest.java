@@ -7,13 +7,13 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
-import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Header;
 import holdfast.Outcome;
 import holdfast.StoreException;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Json;
+import holdfast.internal.Requester;
 import holdfast.internal.Wire;
 import holdfast.support.Seeded;
 import holdfast.support.Vectors;
@@ -135,55 +135,46 @@ class HttpVectorsTest {
     }
 
     @Test
-    void statuses() throws IOException {
-        each("statuses", "cases", v -> {
-            Rules rules = rules(v.get("rules"));
-            for (Disposition expected : Disposition.values()) {
-                for (List<Integer> range :
-                        v.get(expected.name().toLowerCase(Locale.ROOT)).list(ends -> ends.list(Json::integer))) {
-                    assertThat(IntStream.rangeClosed(range.get(0), range.get(1)))
-                            .allMatch(status -> rules.disposition(status) == expected);
-                }
-            }
-        });
-    }
-
-    @Test
     void endings() throws IOException {
         each("endings", "statuses", v -> {
             Rules plain = rules(v.get("rules"));
             String webhook = text(v.get("rules"), "webhook");
             var rules = new Rules(plain.options(), plain.contract(), webhook != null, "unverified".equals(webhook));
+            boolean invitesRetry = v.get("retry_after").bool();
             for (Ending expected : Ending.values()) {
                 for (List<Integer> range :
                         v.get(expected.name().toLowerCase(Locale.ROOT)).list(ends -> ends.list(Json::integer))) {
                     assertThat(IntStream.rangeClosed(range.get(0), range.get(1)))
-                            .allMatch(status -> rules.ending(status) == expected);
+                            .allMatch(
+                                    status -> rules.ending(Answer.of(status, invitesRetry), v.get("credentials")::bool)
+                                            == expected);
                 }
             }
         });
+        assertThat(IntStream.rangeClosed(0, 16)
+                        .map(code ->
+                                Answer.of(new GrpcWeb.End(code, false, false)).status()))
+                .isEqualTo(Vectors.file("endings").get("grpc_statuses").list(Json::integer));
     }
 
     @Test
-    void receivers() throws IOException {
-        each("receivers", "marks", v -> {
-            var webhook = new Webhook(
-                    v.get("sender").constant(Webhook.Sender.class),
-                    v.get("secrets").list(Json::text));
-            assertThat(ReceiverMark.of(webhook, text(v, "host"), text(v, "path"), text(v, "key"))
-                            .hex())
-                    .isEqualTo(text(v, "mark"));
-        });
-        each(
-                "receivers",
-                "comparisons",
-                v -> assertThat(new ReceiverMark(text(v, "mine")).compare(new ReceiverMark(text(v, "theirs"))))
-                        .isEqualTo(v.get("result").constant(ReceiverMark.Likeness.class)));
-        each("receivers", "keys", v -> {
-            String key = Receivers.key(
-                    text(v, "scope"), text(v, "key"), v.get("number").integer());
-            assertThat(key).isEqualTo(text(v, "scoped"));
-            assertThat(Receivers.ownerKey(key)).isEqualTo(text(v, "owner"));
+    void callers() throws IOException {
+        for (Requester.Kind kind : Requester.Kind.values()) {
+            assertThat(Vectors.file("callers")
+                            .get(kind.name().toLowerCase(Locale.ROOT))
+                            .list(Json::text))
+                    .allMatch(name -> Requester.kind(name) == kind);
+        }
+        each("callers", "cases", v -> {
+            List<Header> headers = Wire.headers(v.get("headers"));
+            String host =
+                    Requester.hostName(headers, Header.first(headers, "host").orElse(""));
+            assertThat(head(headers).hasCredentials())
+                    .isEqualTo(v.get("has_credentials").bool());
+            assertThat(Requester.of(text(v, "key"), host, Requester.credentials(headers), false)
+                            .digest())
+                    .isEqualTo(text(v, "caller"));
+            assertThat(Requester.of(text(v, "key"), host, "", false).digest()).isEqualTo(text(v, "of_webhook"));
         });
     }
 
@@ -251,7 +242,8 @@ class HttpVectorsTest {
             case "gateway-overloaded" -> Refusal.overloaded();
             case "tenant-missing" -> Refusal.tenantMissing();
             case "body-consumed" -> Refusal.bodyConsumed();
-            case "repeatability-unsupported" -> Refusal.unsupported();
+            case "other-caller" -> Refusal.of(new Outcome.OtherCaller());
+            case "handler-failed" -> Refusal.handlerFailed();
             default -> throw new AssertionError(code);
         };
     }
@@ -266,9 +258,11 @@ class HttpVectorsTest {
                 : v.get("on_failure").constant(OnFailure.class);
         options.answersLocked = "locked".equals(text(v, "in_flight"));
         String severity = Objects.requireNonNullElse(text(v, "severity"), "high");
-        boolean regrants = v.get("on_lapse").isNull()
-                ? !severity.equals("critical")
-                : text(v, "on_lapse").equals("regrant");
+        options.isRepeatable = v.get("repeatable").bool();
+        Contract.OnLapse onLapse = v.get("on_lapse").isNull()
+                ? Map.of("critical", Contract.OnLapse.HOLD, "high", Contract.OnLapse.DEFAULT)
+                        .getOrDefault(severity, Contract.OnLapse.REGRANT)
+                : v.get("on_lapse").constant(Contract.OnLapse.class);
         Duration retention = Duration.ofHours(
                 Map.of("critical", 168, "high", 72, "medium", 24, "low", 1).get(severity));
         List<String> headers = v.get("headers").isNull()
@@ -276,7 +270,9 @@ class HttpVectorsTest {
                 : v.get("headers").list(name -> name.text().toLowerCase(Locale.ROOT));
         List<Integer> statuses = v.get("statuses").orNull(list -> list.list(Json::integer));
         return new Rules(
-                options, new Contract(Stage.OPTIONAL, false, regrants, retention, statuses, headers, 0, null), false);
+                options,
+                new Contract(Stage.OPTIONAL, false, onLapse, retention, statuses, headers, 0, null, ""),
+                false);
     }
 
     private static String deliver(Json v, List<Header> headers, String body) throws Exception {

@@ -17,7 +17,6 @@ import holdfast.servlet.Responses;
 import holdfast.support.Jobs;
 import holdfast.support.Program;
 import holdfast.support.ScriptedServer;
-import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.net.URI;
@@ -25,7 +24,6 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.nio.file.Files;
-import java.time.Duration;
 import java.util.Arrays;
 import java.util.EnumSet;
 import java.util.Objects;
@@ -49,21 +47,25 @@ import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.core.task.TaskDecorator;
+import org.springframework.http.HttpHeaders;
+import org.springframework.http.HttpStatus;
+import org.springframework.http.ResponseEntity;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.scheduling.annotation.EnableAsync;
 import org.springframework.security.authorization.AuthorizationDeniedException;
 import org.springframework.security.config.annotation.web.builders.HttpSecurity;
 import org.springframework.security.web.SecurityFilterChain;
+import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.client.HttpClientErrorException;
 import org.springframework.web.client.RestClient;
 
 /** The filter in an application with a context path, API keys, executors, protected methods and a second filter. */
 @ExtendWith(HoldfastExtension.class)
 class ApplicationTest {
-    private static volatile Execution waiting;
     private static DevStore store;
     private static ScriptedServer bank;
     private static ConfigurableApplicationContext context;
@@ -135,18 +137,36 @@ class ApplicationTest {
 
         @PostMapping("/denies-once")
         String deniesOnce() {
-            if (!Execution.current().orElseThrow().isPossibleDuplicate()) {
+            if (Execution.current().orElseThrow().attempt() == 1) {
                 throw new AuthorizationDeniedException("the first attempt is denied");
             }
-            return "flagged";
+            return "allowed";
         }
 
         @PostMapping("/stops-waiting")
-        void stopsWaiting(HttpServletRequest request) throws Exception {
-            waiting = IdempotencyFilter.execution(request).orElseThrow();
+        void stopsWaiting() throws Exception {
             var charge = new CompletableFuture<>();
             var mail = CompletableFuture.failedFuture(new IOException("no mail was sent"));
             CompletableFuture.anyOf(charge, mail).get();
+        }
+
+        @PostMapping("/provider-limits")
+        void providerLimits() {
+            throw HttpClientErrorException.create(HttpStatus.TOO_MANY_REQUESTS, "", new HttpHeaders(), null, null);
+        }
+
+        @PostMapping("/breaks-stream")
+        void breaksStream(HttpServletResponse response) throws IOException {
+            response.setContentType("text/event-stream");
+            response.flushBuffer();
+            providerLimits();
+        }
+
+        @ExceptionHandler
+        ResponseEntity<Void> passOn(HttpClientErrorException error) {
+            return ResponseEntity.status(error.getStatusCode())
+                    .header("retry-after", "1")
+                    .build();
         }
 
         @PostMapping("/fails-late")
@@ -184,15 +204,12 @@ class ApplicationTest {
     }
 
     @Test
-    void credentialsWithoutAScopeAreLoggedOnce() throws Exception {
-        post("/orders", key);
-        assertThat(logged.text()).isEmpty();
-        post("/orders", key, "x-api-key", "secret-1");
-        post("/orders", key, "x-api-key", "secret-2");
-        assertThat(logged.text())
-                .containsOnlyOnce("no scope")
-                .contains("x-api-key")
-                .doesNotContain("secret-");
+    void withoutAPrincipalAKeyBelongsToItsCredentials() throws Exception {
+        assertThat(post("/orders", key, "x-api-key", "ada"))
+                .startsWith("200")
+                .isEqualTo(post("/orders", key, "x-api-key", "ada"));
+        assertThat(post("/orders", key, "x-api-key", "bob")).contains("other-caller");
+        assertThat(post("/orders", key)).contains("other-caller");
     }
 
     @Test
@@ -211,20 +228,32 @@ class ApplicationTest {
                     .startsWith("409")
                     .contains("key-reused");
         }
-        assertThat(Jobs.state(context.getBean(HoldfastClient.class), key))
-                .isIn(KeyRecord.State.HELD, KeyRecord.State.LAPSED);
+        assertThat(Jobs.state(context.getBean(HoldfastClient.class), key)).isEqualTo(KeyRecord.State.COMPLETED);
     }
 
     @Test
-    void theRetryAfterADenialDoesNotWaitForTheLease() throws Exception {
-        assertThat(post("/denies-once", key)).startsWith("403");
-        assertThat(post("/denies-once", key)).isEqualTo("200 flagged");
+    void aDenialIsFinalOnlyForItsCredentials() throws Exception {
+        assertThat(post("/denies-once", key, "x-api-key", "old")).startsWith("403");
+        assertThat(post("/denies-once", key, "x-api-key", "old")).startsWith("401");
+        assertThat(post("/denies-once", key, "x-api-key", "new")).isEqualTo("200 allowed");
     }
 
     @Test
-    void afterAnExceptionTheLeaseRunsOut() throws Exception {
+    void theStatusOfAHandledErrorOfAnotherServiceIsAFailure() throws Exception {
+        assertThat(post("/provider-limits", key)).startsWith("429");
+        assertThat(Jobs.state(context.getBean(HoldfastClient.class), key)).isEqualTo(KeyRecord.State.COMPLETED);
+    }
+
+    @Test
+    void aHandledExceptionWithinAStreamCompletesNoKey() throws Exception {
+        assertThat(post("/breaks-stream", key)).startsWith("200");
+        assertThat(Jobs.state(context.getBean(HoldfastClient.class), key)).isEqualTo(KeyRecord.State.HELD);
+    }
+
+    @Test
+    void anExceptionIsStoredAsAFailure() throws Exception {
         assertThat(post("/stops-waiting", key)).startsWith("500");
-        assertThat(waiting.remaining()).isGreaterThan(Duration.ofMillis(50));
+        assertThat(post("/stops-waiting", key)).startsWith("500").contains("handler-failed");
     }
 
     @Test

@@ -102,7 +102,7 @@ class FilterTest {
 
     static Stream<Sent> replayed() {
         String routes = """
-                /json /writer /empty /status/404 /missing /view/redirect /view/forward
+                /json /writer /empty /status/404 /status/409 /status/503 /missing /view/redirect /view/forward
                 /future /callable /callable-404 /download /non-blocking""";
         return Stream.concat(
                 Stream.of(routes.split("\\s")).map(Sent::json),
@@ -124,8 +124,7 @@ class FilterTest {
         String large = "a=" + "x".repeat(300_000);
         return Stream.of(
                         replayed(),
-                        Stream.of("/status/409", "/status/503", "/throw", "/events")
-                                .map(Sent::json),
+                        Stream.of("/throw", "/events").map(Sent::json),
                         Stream.of(
                                 new Sent("POST", "/raw", "text/plain", large),
                                 new Sent("POST", "/form", FORM, large),
@@ -181,7 +180,7 @@ class FilterTest {
     void theAnswerOfSpringToABrokenBodyIsNotStored() throws Exception {
         var whole = new Sent("POST", "/raw", Upload.TYPE, "\0".repeat(400_000));
         assertThat(statusOfBrokenBody(filtered)).isEqualTo(statusOfBrokenBody(bare));
-        assertThat(whole.to(filtered, key).statusCode()).isEqualTo(200);
+        assertThat(whole.to(filtered, key).body()).contains("outcome-unknown");
     }
 
     @Test
@@ -191,6 +190,14 @@ class FilterTest {
                 "the key is completed",
                 () -> Jobs.state(filtered.getBean(HoldfastClient.class), key) == KeyRecord.State.COMPLETED);
         assertThat(Sent.json("/status/404").to(filtered, key).body()).contains("replay-unavailable", "status 404");
+    }
+
+    @Test
+    void longUploadsThatDifferAtTheirEndAreAMismatch() throws Exception {
+        String start = "x".repeat(300_000);
+        assertThat(verdict(Sent.upload("b", start + "five").to(filtered, key))).isEqualTo("executed");
+        assertThat(Sent.upload("b", start + "nine").to(filtered, key).body()).contains("key-reused");
+        assertThat(Sent.upload("b", start + "five").to(filtered, key).body()).contains("replay-unavailable");
     }
 
     @Test
@@ -272,7 +279,8 @@ class FilterTest {
     private static String visible(HttpResponse<String> response) {
         var headers = new TreeMap<>(response.headers().map());
         headers.keySet()
-                .removeIf(name -> name.matches("idempoten.*|holdfast-epoch|date|content-length|transfer-encoding"));
+                .removeIf(name -> name.matches(
+                        "idempoten.*|holdfast-epoch|stripe-should-retry|date|content-length|transfer-encoding"));
         String body = response.body().length() > 1000 ? Bytes.sha256Hex(response.body()) : response.body();
         return (response.statusCode() + " " + headers + " " + body)
                 .replaceAll("\"timestamp\":\"[^\"]*\"|http://127.0.0.1:\\d+", "");

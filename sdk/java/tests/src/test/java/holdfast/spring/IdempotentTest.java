@@ -15,6 +15,7 @@ import holdfast.junit.HoldfastExtension;
 import holdfast.support.Jobs;
 import holdfast.support.Postgres;
 import java.io.IOException;
+import java.io.InputStream;
 import java.math.BigDecimal;
 import java.nio.file.Path;
 import java.util.ArrayList;
@@ -81,10 +82,15 @@ class IdempotentTest {
 
         @Retryable(backoff = @Backoff(1), maxAttempts = 2)
         @Transactional(propagation = Propagation.REQUIRES_NEW)
-        @Idempotent(name = "apart", key = "#name", releaseFor = IOException.class)
+        @Idempotent(name = "apart", key = "#name", releaseFor = IOException.class, repeatable = true)
         void placeApart(String name, Callable<?> more) throws Exception {
             postgres.jdbc().update("INSERT INTO orders (item) VALUES (?)", name);
             more.call();
+        }
+
+        @Idempotent(name = "order-lazily", key = "#name", payload = "#name")
+        Object placeLazily(String name, Object result) {
+            return result;
         }
 
         @TransactionalEventListener
@@ -104,9 +110,6 @@ class IdempotentTest {
         @Idempotent(name = "paid", key = "1")
         void bill() {}
 
-        @Idempotent(name = "paid", key = "1")
-        void mail() {}
-
         void direct() {
             bill();
         }
@@ -114,6 +117,11 @@ class IdempotentTest {
         void throughProxy() {
             self.bill();
         }
+    }
+
+    static class Namesake {
+        @Idempotent(name = "paid", key = "1")
+        void mail() {}
     }
 
     static class Unreachable {
@@ -178,6 +186,19 @@ class IdempotentTest {
     }
 
     @Test
+    void aResultThatHasYetToDoItsWorkCompletesNoKey() {
+        List<Object> lazy =
+                List.of(Stream.of(1), List.of(1).iterator(), new CompletableFuture<>(), InputStream.nullInputStream());
+        for (Object result : lazy) {
+            String name = "n" + lazy.indexOf(result);
+            assertThatThrownBy(() -> orders.placeLazily(name, result))
+                    .hasMessageContaining("works after it has returned");
+            assertThat(Jobs.state(context.getBean(HoldfastClient.class), "order-lazily:" + name))
+                    .isEqualTo(KeyRecord.State.HELD);
+        }
+    }
+
+    @Test
     void aCallInsideATransactionIsRefused() {
         assertThatThrownBy(() -> place("outer", () -> place("inner", Assertions::fail)))
                 .hasMessageContaining("is called in a transaction");
@@ -188,15 +209,16 @@ class IdempotentTest {
     void methodsThatCannotBeProtectedFailTheStart() {
         assertThatThrownBy(() -> run(Unreachable.class)).hasMessageContaining("is private");
         assertThatThrownBy(() -> run(Deferred.class)).hasMessageContaining("works after it has returned");
+        assertThatThrownBy(() -> run(Careless.class, Namesake.class)).hasMessageContaining("has the same name");
         assertThatThrownBy(() -> run(Listening.class)).hasMessageContaining("use IdempotentListener");
     }
 
     @Test
-    void callsPastTheProxyAndSharedNamesAreLoggedAtTheStart() {
+    void callsPastTheProxyAreLoggedAtTheStart() {
         run(Careless.class).close();
         assertThat(logged.text())
-                .contains("bill is not protected when [direct]", "has the same name")
-                .hasLineCount(2);
+                .contains("bill is not protected when [direct]")
+                .hasLineCount(1);
     }
 
     @Test
@@ -238,7 +260,7 @@ class IdempotentTest {
         inNewTransaction(status -> List.of(commits, rollsBack).forEach(context::publishEvent));
         assertThat(List.of(postgres.orders("fork"), postgres.orders("knife"))).containsExactly(1, 0);
         assertThat(state("fork")).isEqualTo(KeyRecord.State.COMPLETED);
-        eventually("the key lapses", () -> state("knife") == KeyRecord.State.LAPSED);
+        eventually("the key is held", () -> state("knife") == KeyRecord.State.OUTCOME_UNKNOWN);
     }
 
     @Test
@@ -249,7 +271,7 @@ class IdempotentTest {
         });
         inNewTransaction(status -> context.publishEvent(listener));
         assertThat(postgres.orders("spoon")).isZero();
-        assertThat(state("spoon")).isIn(KeyRecord.State.HELD, KeyRecord.State.LAPSED);
+        assertThat(state("spoon")).isIn(KeyRecord.State.HELD, KeyRecord.State.OUTCOME_UNKNOWN);
     }
 
     @Test

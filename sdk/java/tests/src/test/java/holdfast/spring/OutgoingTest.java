@@ -78,6 +78,20 @@ class OutgoingTest {
     }
 
     @Test
+    void aSecondUnnamedCallIsSentOnlyAfterAFailure(HoldfastClient client) throws Exception {
+        try (var service = new ScriptedServer(request -> Envelope.of(request.nth() == 1 ? 400 : 201))) {
+            client.run(Jobs.job(), execution -> {
+                post(service);
+                post(service);
+                assertThatThrownBy(() -> post(service)).hasMessageContaining("name its step");
+                return Jobs.PAID;
+            });
+            List<String> keys = sent(service, "idempotency-key");
+            assertThat(keys).hasSize(2).containsOnly(keys.get(0));
+        }
+    }
+
+    @Test
     void aKeyOfALibraryIsLogged(HoldfastClient client) throws Exception {
         try (var service = new ScriptedServer(request -> Envelope.of(201))) {
             client.run(Jobs.job(), execution -> {
@@ -123,6 +137,7 @@ class OutgoingTest {
         "503, retry-after, 'Fri, 01 Jan 2100 00:00:00 GMT', 1",
         "500, idempotency-status, executed, 1",
         "500, stripe-should-retry, false, 1",
+        "500, idempotency-outcome, unknown, 1",
         "400, stripe-should-retry, true, 4"
     })
     void theResponseDecidesOnResends(int status, String name, String value, int sends) throws Exception {

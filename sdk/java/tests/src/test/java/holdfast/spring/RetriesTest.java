@@ -59,7 +59,7 @@ class RetriesTest {
 
     @Aspect
     static class OwnRetry {
-        @Around("execution(* holdfast.spring.RetriesTest.Payments.underOwnAspect(..))")
+        @Around("execution(* holdfast.spring.RetriesTest.Payments.*OwnAspect(..))")
         Object twice(ProceedingJoinPoint call) throws Throwable {
             try {
                 return call.proceed();
@@ -71,19 +71,30 @@ class RetriesTest {
 
     static class Payments {
         @Retry(name = "bank")
-        @Idempotent(name = "resilience4j", key = "#id")
+        @Idempotent(name = "resilience4j", key = "#id", repeatable = true)
         public String underResilience4j(String id, Supplier<String> bank) {
             return bank.get();
         }
 
         @Retryable(backoff = @Backoff(1), maxAttempts = 2)
-        @Idempotent(name = "spring-retry", key = "#id")
+        @Idempotent(name = "spring-retry", key = "#id", repeatable = true)
         public String underSpringRetry(String id, Supplier<String> bank) {
             return bank.get();
         }
 
-        @Idempotent(name = "own-aspect", key = "#id")
+        @Idempotent(name = "own-aspect", key = "#id", repeatable = true)
         public String underOwnAspect(String id, Supplier<String> bank) {
+            return bank.get();
+        }
+
+        @Idempotent(name = "once-own-aspect", key = "#id")
+        public String onceUnderOwnAspect(String id, Supplier<String> bank) {
+            return bank.get();
+        }
+
+        @Retry(name = "bank")
+        @Idempotent(name = "once-resilience4j", key = "#id")
+        public String onceUnderResilience4j(String id, Supplier<String> bank) {
             return bank.get();
         }
 
@@ -130,6 +141,17 @@ class RetriesTest {
         payments.underOwnAspect(id, this::failsOnce);
         assertThat(flags).containsExactly(false, true);
         assertThat(logged.text()).contains("underOwnAspect is run again");
+    }
+
+    @Test
+    void noRetryRunsAMethodThatIsNotRepeatable() {
+        assertThatThrownBy(() -> payments.onceUnderResilience4j(id, this::failsOnce))
+                .hasMessageContainingAll("releaseFor", "repeatable");
+        assertThat(flags).hasSize(1);
+        flags.clear();
+        assertThatThrownBy(() -> payments.onceUnderOwnAspect(id, this::failsOnce))
+                .hasMessageContaining("is run again");
+        assertThat(flags).hasSize(1);
     }
 
     @Test

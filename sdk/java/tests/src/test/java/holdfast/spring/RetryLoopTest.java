@@ -9,6 +9,7 @@ import holdfast.HoldfastClient;
 import holdfast.Keys;
 import holdfast.RetryPolicy;
 import holdfast.examples.RetriedCharges;
+import holdfast.internal.Deadline;
 import holdfast.internal.Logged;
 import holdfast.junit.HoldfastExtension;
 import holdfast.servlet.IdempotencyFilter;
@@ -23,6 +24,7 @@ import java.io.StringWriter;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import org.junit.jupiter.api.Test;
@@ -37,7 +39,6 @@ import org.springframework.web.client.RestClient;
 /** A retry loop above the interceptor, for which each try is a new call. */
 @ExtendWith(HoldfastExtension.class)
 class RetryLoopTest {
-    private static final String WARNING = "above the retry loop";
     private static final String KEY = "idempotency-key";
 
     @RegisterExtension
@@ -71,14 +72,11 @@ class RetryLoopTest {
     }
 
     @Test
-    void aLoopWithoutAKeyIsLoggedOnceAndGetsNewKeys() throws Exception {
+    void aLoopWithoutAKeyKeepsItsFirstOne() throws Exception {
         try (var bank = new ScriptedServer(request -> null)) {
             catchThrowable(() -> retry.executeRunnable(() -> post(bank, "/pay?card=secret", "secret")));
             List<String> keys = keys(bank, "/pay?card=secret");
-            assertThat(keys).hasSize(3).doesNotHaveDuplicates();
-            assertThat(logged.text())
-                    .containsOnlyOnce(WARNING)
-                    .doesNotContain("secret", Keys.fromHeader(keys.get(0)), Keys.fromHeader(keys.get(1)));
+            assertThat(keys).hasSize(3).containsOnly(keys.get(0));
         }
     }
 
@@ -86,24 +84,28 @@ class RetryLoopTest {
     @CsvSource({
         "504, a, b, true",
         "409, retry-after, 1, true",
+        "429, a, b, true",
+        "403, a, b, false",
+        "409, stripe-should-retry, false, true",
+        "500, idempotency-outcome, unknown, true",
         "500, idempotency-status, executed, false",
         "500, idempotent-replayed, true, false",
         "409, a, b, false",
         "400, a, b, false",
         "201, a, b, false"
     })
-    void onlyARequestWithoutAFinalAnswerIsRemembered(int status, String name, String value, boolean warns)
+    void onlyARequestWithoutAFinalAnswerIsRemembered(int status, String name, String value, boolean isTaken)
             throws Exception {
         try (var bank =
                 new ScriptedServer(request -> new Envelope(status, List.of(new Header(name, value)), new byte[0]))) {
             catchThrowable(() -> post(bank, "/pay", "five"));
             catchThrowable(() -> post(bank, "/pay", "five"));
-            assertThat(logged.text().contains(WARNING)).isEqualTo(warns);
+            assertThat(Set.copyOf(keys(bank, "/pay"))).hasSize(isTaken ? 1 : 2);
         }
     }
 
     @Test
-    void otherRequestsAndRequestsWithAKeyAreNotLogged() throws Exception {
+    void otherRequestsAndRequestsWithAKeyTakeNoKey() throws Exception {
         try (var bank = new ScriptedServer(request -> Envelope.of(503))) {
             var withKey = rest.mutate().defaultHeader(KEY, "own").build();
             for (RestClient client : List.of(withKey, rest, withKey)) {
@@ -116,21 +118,28 @@ class RetryLoopTest {
                     .body("five")
                     .retrieve()
                     .toBodilessEntity());
-            assertThat(bank.received("/pay")).hasSize(5);
-            assertThat(logged.text()).isEmpty();
+            var ofBob =
+                    rest.mutate().defaultHeader("authorization", "Bearer bob").build();
+            catchThrowable(() -> post(ofBob, bank.url() + "/pay", "five"));
+            assertThat(keys(bank, "/pay"))
+                    .filteredOn(key -> !key.equals("own"))
+                    .hasSize(4)
+                    .doesNotHaveDuplicates()
+                    .doesNotContainAnyElementsOf(keys(bank, "/pay?order=2"));
         }
     }
 
     @Test
-    void onlyTheLastFailuresAreRemembered() {
-        RestClient failing = failingWith(new IllegalStateException("cancelled"));
-        for (int order = 0; order <= 257; order++) {
-            String body = String.valueOf(order % 257);
-            catchThrowable(() -> post(failing, "http://127.0.0.1:0/", body));
+    void onlyTheLastFailuresAreRememberedAndEachIsTakenOnce() {
+        var calls = new UnansweredCalls();
+        for (int order = 0; order <= 256; order++) {
+            calls.add("POST /" + order, new byte[0], "key", null);
         }
-        assertThat(logged.text()).isEmpty();
-        catchThrowable(() -> post(failing, "http://127.0.0.1:0/", "2"));
-        assertThat(logged.text()).contains(WARNING);
+        assertThat(calls.take("POST /0", new byte[0])).isEmpty();
+        assertThat(calls.take("POST /1", new byte[0])).isPresent();
+        assertThat(calls.take("POST /1", new byte[0])).isEmpty();
+        calls.add("POST /old", new byte[0], "key", Deadline.in(Duration.ofSeconds(-1)));
+        assertThat(calls.take("POST /old", new byte[0])).isEmpty();
     }
 
     @Test

@@ -147,9 +147,11 @@ class ValuesTest {
     }
 
     @Test
-    void aFieldThatMayBeACacheIsLogged() {
-        assertThat(bank.transfer(id, new Price("5"))).isEqualTo(bank.transfer(id, new Price("9")));
-        assertThat(logged.text()).containsOnlyOnce("does not compare Amount.value");
+    void anArgumentThatCannotBeComparedIsAnError() {
+        for (Object argument : List.of(new Price("5"), List.of(new Price("5")), new Object())) {
+            assertThatThrownBy(() -> bank.transfer(id, argument))
+                    .hasMessageContainingAll("cannot compare", "set payload");
+        }
     }
 
     @Test

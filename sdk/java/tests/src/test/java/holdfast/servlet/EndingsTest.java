@@ -1,0 +1,123 @@
+package holdfast.servlet;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import holdfast.Envelope;
+import holdfast.HoldfastClient;
+import holdfast.KeyRecord;
+import holdfast.junit.HoldfastExtension;
+import holdfast.spring.IdempotencyKeyInterceptor;
+import holdfast.support.Jobs;
+import holdfast.support.ProtectedServlet;
+import holdfast.support.ScriptedServer;
+import holdfast.support.Upload;
+import holdfast.support.Waiting;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.web.client.RestClient;
+
+/** The endings that the conformance suite cannot script. */
+@ExtendWith(HoldfastExtension.class)
+class EndingsTest {
+    private static final byte[] BODY = "five".getBytes(UTF_8);
+
+    @TempDir
+    Path folder;
+
+    @ParameterizedTest
+    @ValueSource(ints = {401, 402, 403, 415, 429})
+    void aStatusThatTheInterceptorHasReceivedIsAFailure(int status, HoldfastClient client) throws Exception {
+        RestClient rest = RestClient.builder()
+                .requestInterceptor(new IdempotencyKeyInterceptor())
+                .build();
+        try (var provider = new ScriptedServer(request -> Envelope.of(status));
+                var service = serve(client, (request, response) -> {
+                    response.setStatus(rest.post()
+                            .uri(provider.url())
+                            .exchange((sent, got) -> got.getStatusCode().value()));
+                    response.setHeader("retry-after", "1");
+                })) {
+            assertThat(describe(service.post("/", "k", BODY))).isEqualTo(status + " executed unknown");
+            assertThat(describe(service.post("/", "k", BODY))).isEqualTo(status + " replayed unknown");
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(ints = {201, 403, 500})
+    void aResponseWithTooManyHeadersStoresItsOutcome(int status, HoldfastClient client) throws Exception {
+        try (var service = serve(client, (request, response) -> {
+            response.setStatus(status);
+            for (int i = 0; i < 200; i++) {
+                response.setHeader("x-" + i, "1");
+            }
+        })) {
+            service.post("/", "k", BODY);
+            Envelope retry = service.post("/", "k", BODY);
+            assertThat(retry.text()).contains("replay-unavailable");
+            assertThat(retry.header("idempotency-outcome").isPresent()).isEqualTo(status == 500);
+        }
+    }
+
+    @Test
+    void anInterruptedHandlerStoresNoFailure(HoldfastClient client) throws Exception {
+        try (var service = serve(client, (request, response) -> {
+            throw new InterruptedException();
+        })) {
+            service.post("/", "k", BODY);
+            assertThat(service.post("/", "k", BODY).text()).contains("outcome-unknown");
+        }
+    }
+
+    @Test
+    void aStreamThatEndsWithoutItsCallerCompletesItsKey(HoldfastClient client) throws Exception {
+        var begun = new CountDownLatch(1);
+        var left = new CountDownLatch(1);
+        try (var service = serve(client, (request, response) -> {
+            response.setContentType("text/event-stream");
+            response.flushBuffer();
+            begun.countDown();
+            left.await();
+            for (int i = 0; i < 100; i++) {
+                response.getOutputStream().write(new byte[1 << 16]);
+            }
+        })) {
+            var caller = new Upload(service.port(), "/", "k", 4, 4);
+            begun.await();
+            assertThat(Jobs.state(client, "k")).isEqualTo(KeyRecord.State.HELD);
+            caller.close();
+            left.countDown();
+            Waiting.eventually("the key is completed", () -> Jobs.state(client, "k") == KeyRecord.State.COMPLETED);
+        }
+    }
+
+    @Test
+    void aSignedWebhookWithoutAnEndpointNameDoesNotRun(HoldfastClient client) throws Exception {
+        var runs = new AtomicInteger();
+        var filter = IdempotencyFilter.builder(client).keySource(request -> KeySource.githubWebhook("s"));
+        try (var service =
+                new ProtectedServlet(folder, (request, response) -> runs.incrementAndGet(), filter.build())) {
+            assertThat(service.post("/hooks", "k", BODY).text()).contains("keeps its present name");
+            assertThat(runs).hasValue(0);
+        }
+    }
+
+    private ProtectedServlet serve(HoldfastClient client, ProtectedServlet.Handler handler) throws Exception {
+        return new ProtectedServlet(
+                folder,
+                handler,
+                IdempotencyFilter.builder(client).lease(Duration.ofSeconds(2)).build());
+    }
+
+    private static String describe(Envelope response) {
+        return response.status() + " " + response.header("idempotency-status").orElse("") + " "
+                + response.header("idempotency-outcome").orElse("");
+    }
+}
