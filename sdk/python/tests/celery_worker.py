@@ -58,7 +58,7 @@ def main(url: str, store: str, tenant: str, lease: str) -> None:
     def on_end(task_id: str, state: str, **_: object) -> None:
         note(state, task_id)
 
-    base = idempotent_task(Client(store, tenant=tenant), key=key, lease=float(lease))
+    base = idempotent_task(Client(store, tenant=tenant), key=key, lease=float(lease), repeatable=True)
     app.task(name="job", base=base, max_retries=0, autoretry_for=(Exception,))(work)
     app.task(name="retried", base=base, max_retries=1, autoretry_for=(OSError,), default_retry_delay=0)(work)
     app.task(name="hasty", base=idempotent_task(Hasty(store, tenant=tenant), key=key, lease=600))(work)

@@ -30,6 +30,11 @@ endpoints = ["hold", "plain", "POST /orders"]
 severity = "critical"
 stage = "optional"
 
+[policy.regranted]
+endpoints = ["regrant", "POST /regranted"]
+severity = "high"
+on_lapse = "regrant"
+
 [policy.brief]
 endpoints = ["brief"]
 severity = "low"

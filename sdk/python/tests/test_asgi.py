@@ -34,14 +34,16 @@ class Service:
 
 
 @pytest.mark.parametrize(("error", "status"), [(ValueError(), "unknown"), (HTTPException(503), "released")])
-def test_only_an_unhandled_exception_lapses(store: str, client: hf.Client, error: Exception, status: str) -> None:
+def test_only_an_unhandled_exception_of_repeatable_work_lapses(
+    store: str, client: hf.Client, error: Exception, status: str
+) -> None:
     executions: list[Any] = []
 
     def fail() -> None:
         executions.append(hf.current_execution())
         raise error
 
-    service = Service(store, client)
+    service = Service(store, client, rules=hf.Rules(repeatable=True))
     service.api.post("/")(fail)
     assert asyncio.run(service.post()).headers["idempotency-status"] == status
     assert executions[0].is_finished
@@ -168,6 +170,7 @@ def test_wrong_settings_are_refused_at_once(store: str, client: hf.Client) -> No
     with pytest.raises(TypeError, match="unknown options"):
         Service(store, client, stage="required")
     wrong: list[dict[str, Any]] = [{"stage": "on"}, {"lease": 0}, {"headers": ["Server"]}, {"headers": "etag"}]
+    wrong += [{"repeatable": "false"}, {"shared_keys": 1}]
     for rules in wrong:
         with pytest.raises(ValueError, match=r"write|never stored|not a list"):
             hf.Rules(**rules)

@@ -167,16 +167,19 @@ def serve(request: pytest.FixtureRequest, client: Client, store: str, database: 
     ("status", "rules"),
     [(400, {}), (200, {}), (409, {}), (500, {"on_failure": "release"}), (500, {"profile": "stripe"})],
 )
-def test_the_retry_of_a_broken_upload_runs_at_once_and_is_flagged(serve: Serve, status: int, rules: Any) -> None:
-    importer = serve(**rules)
+def test_the_retry_of_a_repeatable_broken_upload_runs_at_once_and_is_flagged(
+    serve: Serve, status: int, rules: Any
+) -> None:
+    importer = serve(repeatable=True, **rules)
     importer.status = status
     assert importer.break_upload() == "released"
     assert importer.upload() == (201, "executed")
     assert [execution.possible_duplicate for execution in importer.executions] == [False, True]
 
 
-def test_a_broken_upload_keeps_its_lease_where_a_500_would(serve: Serve, client: Client) -> None:
-    assert (serve(on_failure="lapse").break_upload(), state_of(client, "k")) == ("unknown", "held")
+@pytest.mark.parametrize("rules", [{}, {"on_failure": "release"}, {"on_failure": "lapse", "repeatable": True}])
+def test_another_broken_upload_keeps_its_lease(serve: Serve, client: Client, rules: Any) -> None:
+    assert (serve(**rules).break_upload(), state_of(client, "k")) == ("unknown", "held")
 
 
 @pytest.mark.parametrize("given", [{"disposition": "stored"}, {"status": 413}])
@@ -198,7 +201,14 @@ def test_the_response_after_a_read_that_has_timed_out_is_not_stored(serve: Serve
     importer = serve()
     importer.read_limit = 0.3
     with importer.upload_part() as connection:
-        assert answer_on(connection) == (400, "released")
+        assert answer_on(connection) == (400, "unknown")
+
+
+def test_a_retry_that_breaks_off_is_not_told_that_it_was_executed(serve: Serve) -> None:
+    importer = serve()
+    assert importer.upload() == (201, "executed")
+    importer.upload_part().close()
+    assert eventually(lambda: importer.verdicts[1:]) == ["request-unreadable"]
 
 
 def test_a_paused_upload_keeps_its_lease(serve: Serve) -> None:

@@ -1,75 +1,126 @@
-"""What the conformance suite cannot see of receivers and callers: warnings, earlier versions, and outages."""
+"""Whom a key belongs to, and which receiver runs an event, beyond what the conformance suite sees."""
 
 import hmac
-import json
 from typing import Any
 
 import flask
 import pytest
-from simulation import problem
-from support import Received, Response, forward, granted, new_name, server, state_of
+from adapters import ADAPTERS, Script, Service
+from support import Received, Response, forward, granted, new_name, server
 
 import holdfast_client as hf
 from holdfast_client import Client, Digest, Envelope, Rules, Webhook
 from holdfast_client.flask import protect
 from holdfast_client.keys import scoped_key
 
-FIRST_KEY = scoped_key("POST /", "github:7")
+pytestmark = pytest.mark.usefixtures("database")
+
+ADA, BOB = {"x-shop-token": "ada-secret"}, {"x-shop-token": "bob-secret"}
+GITHUB = Webhook("github", ["secret"])
+DELIVERY = {
+    "x-github-delivery": "7",
+    "x-hub-signature-256": "sha256=" + hmac.digest(b"secret", b"{}", "sha256").hex(),
+}
 
 
 def service(client: Client, layers: int = 1, **options: Any) -> flask.Flask:
     app = flask.Flask(__name__)
-    app.post("/")(new_name)
+    app.route("/", methods=["POST", "PUT", "DELETE"])(new_name)
     for _ in range(layers):
         protect(app, client, report_traffic=False, **options)
     return app
 
 
-def deliver(client: Client, host: str, secret: str, **options: Any) -> str:
-    signature = hmac.digest(secret.encode(), b"{}", "sha256").hex()
-    headers = {"host": host, "x-github-delivery": "7", "x-hub-signature-256": f"sha256={signature}"}
-    app = service(client, webhook=Webhook("github", [secret]), **options)
-    response = app.test_client().post("/", data="{}", headers=headers)
-    return response.headers.get("idempotency-status") or json.loads(response.text)["code"]
+def result(app: flask.Flask, method: str = "POST", data: str = "{}", **headers: str) -> str | None:
+    response = app.test_client().open("/", method=method, data=data, headers=headers)
+    return response.json["code"] if response.json else response.headers.get("idempotency-status")
 
 
-def test_eight_receivers_run_once_each(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    for status in ("executed", "replayed"):
-        assert [deliver(client, name, name) for name in "abcdefghi"] == [status] * 8 + ["key-reused"]
-    assert caplog.text.count("runs as a possible duplicate") == len(caplog.records) == 7
-    assert deliver(client, "moved", "b") == "replayed"
-    assert "if these are two receivers" in caplog.text
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_a_key_belongs_to_its_credentials(adapter: str, store: str, client: Client) -> None:
+    shop = Service(adapter, store, client)
+    statuses = [shop.post(Script(), headers=caller).status for caller in (ADA, BOB, {}, ADA)]
+    assert (statuses, shop.verdicts) == ([201, 409, 409, 201], ["executed", "other-caller", "other-caller", "replayed"])
 
 
-def test_nested_middlewares_share_the_key_of_a_later_receiver(client: Client) -> None:
-    assert [deliver(client, name, name, layers=2, rules=Rules(wait=0)) for name in "ab"] == ["executed"] * 2
+@pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("body", [b"no", b"x" * 300_000], ids=["short", "too large for the node"])
+def test_a_refusal_is_final_for_its_credentials(adapter: str, body: bytes, store: str, client: Client) -> None:
+    shop = Service(adapter, store, client, rules=Rules(max_response_bytes=2**20))
+    assert shop.post(Script(401, chunks=(body,)), headers=ADA).header("idempotency-status") == "released"
+    assert shop.post(Script(), headers=ADA).status == (401 if body == b"no" else 409)
+    assert (shop.post(Script(), headers=BOB).status, len(shop.executions)) == (201, 2)
 
 
-def test_an_event_without_an_owner_record_is_replayed_to_all(client: Client) -> None:
-    granted(client.reserve(FIRST_KEY, Digest(bytes(32)), endpoint="POST /")).complete(Envelope(200))
-    assert [deliver(client, name, name) for name in "ab"] == ["replayed"] * 2
+def test_no_secret_reaches_the_store(client: Client, store: str) -> None:
+    sent: list[bytes] = []
+
+    def note(received: Received) -> Response | None:
+        sent.append(received.body)
+        return forward(store, received)
+
+    with server(note) as proxy, Client(proxy, tenant=client.tenant) as proxied:
+        assert result(service(proxied), cookie="session=secret", **{"idempotency-key": "k"}, **ADA) == "executed"
+    assert b"secret" not in b"".join(sent)
 
 
-def test_an_unknown_owner_does_not_fail_open(client: Client, store: str) -> None:
-    def without_owners(received: Received) -> Response | None:
-        is_owner = "child" in received.target or b"child." in received.body
-        return None if is_owner else forward(store, received)
-
-    with server(without_owners) as proxy, Client(proxy, tenant=client.tenant) as cut_off:
-        assert deliver(cut_off, "a", "a") == "store-unavailable"
-        assert state_of(client, FIRST_KEY) == "released"
-        assert deliver(cut_off, "a", "a", rules=Rules(fail="open")) == "executed"
-        assert deliver(cut_off, "a", "a", rules=Rules(fail="open")) == "store-unavailable"
+def test_an_observed_request_of_another_caller_counts_as_a_mismatch(store: str, client: Client) -> None:
+    shop = Service("wsgi", store, client, rules=Rules(stage="observe"))
+    for caller in (ADA, BOB):
+        assert shop.post(Script(), headers=caller).status == 201
+        assert client.settle()
+    assert shop.verdicts == ["executed", "key-reused"]
 
 
-def test_an_overload_completes_no_key_without_its_owner(client: Client, store: str) -> None:
-    def refuse_owners(received: Received) -> Response | None:
-        refusal = problem("overloaded", retry_after_ms=60_000).body
-        return (429, {}, refusal) if b"child." in received.body else forward(store, received)
+@pytest.mark.parametrize(
+    ("options", "header", "is_protected"),
+    [
+        ({}, "idempotency-key", True),
+        ({"key": hf.HeaderKey("x-order")}, "x-order", True),
+        ({"key": hf.HeaderKey("x-order")}, "idempotency-key", False),
+        ({"key": hf.FormKey("once")}, "idempotency-key", True),
+        ({"key": hf.BodyKey("order", ["/id"])}, "idempotency-key", False),
+        ({"webhook": hf.UnverifiedWebhook("shop", header="x-id")}, "x-id", True),
+    ],
+)
+def test_any_write_with_a_key_is_protected(client: Client, options: Any, header: str, is_protected: bool) -> None:
+    app = service(client, rules=Rules(stage="required"), **options)
+    for method in ("PUT", "DELETE"):
+        found = [result(app, method, '{"id": 7}', **{header: method}) for _ in range(2)]
+        assert found == (["executed", "replayed"] if is_protected else [None, None])
+        assert result(app, method, "no JSON") is None
 
-    with server(refuse_owners) as proxy, Client(proxy, tenant=client.tenant) as refused:
-        assert deliver(refused, "a", "a", rules=Rules(fail="open")) == "unprotected"
-    assert deliver(client, "b", "b") == "executed"
+
+@pytest.mark.parametrize("webhook", [GITHUB, {"/": GITHUB}.get])
+def test_a_signed_webhook_without_a_name_does_not_start(client: Client, webhook: Any) -> None:
+    with pytest.raises(ValueError, match="keeps its present name"):
+        service(client, webhook=webhook)
+
+
+def test_a_signed_webhook_does_not_fall_back_to_its_path(store: str, client: Client) -> None:
+    def no_name(_environ: object) -> None:
+        return None
+
+    shop = Service("wsgi", store, client, webhook=GITHUB, endpoint=no_name)
+    assert "no endpoint name" in (shop.post(Script(), body=b"{}", headers=DELIVERY).error or "")
+    assert shop.executions == []
+
+
+def test_each_receiver_runs_once_and_earlier_events_stay_known(client: Client) -> None:
+    granted(client.reserve(scoped_key("POST /", "github:7"), Digest(bytes(32)), endpoint="POST /")).complete(
+        Envelope(200)
+    )
+    apps = [service(client, 2, webhook=GITHUB, endpoint=name, rules=Rules(wait=0)) for name in ("POST /", "a", "b")]
+    assert [result(app, **DELIVERY) for app in apps * 2] == ["replayed", "executed", "executed", *["replayed"] * 3]
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [('{"items": []}', None), *((body, "key-missing") for body in ('{"items": [{}]}', '{"items": {}}', "{}", ""))],
+)
+def test_only_an_empty_list_of_events_passes(client: Client, body: str, expected: str | None) -> None:
+    app = service(client, webhook=hf.UnverifiedWebhook("shop", members=["/items/0/id"]))
+    assert result(app, data=body) == expected
 
 
 def test_an_unverified_webhook_needs_a_receiver_and_one_place() -> None:
@@ -77,21 +128,3 @@ def test_an_unverified_webhook_needs_a_receiver_and_one_place() -> None:
     for options in (*wrong, {"receiver": "", "header": "x-id"}):
         with pytest.raises(ValueError, match=r"header|members"):
             hf.UnverifiedWebhook(**{"receiver": "shop", **options})
-
-
-@pytest.mark.parametrize(
-    ("header", "option", "warnings"),
-    [("x-api-key", None, 1), ("accept", None, 0), ("x-api-key", "scope", 0), ("x-api-key", "tenant", 0)],
-)
-def test_credentials_without_a_scope_are_reported_once(
-    client: Client, caplog: pytest.LogCaptureFixture, header: str, option: str | None, warnings: int
-) -> None:
-    def caller(_environ: object) -> str:
-        return client.tenant
-
-    options: dict[str, Any] = {option: caller} if option else {}
-    app = service(client, **options)
-    for key in "ab":
-        assert app.test_client().post("/", headers={"idempotency-key": key, header: "secret"}).status_code == 200
-    assert caplog.text.count("have no scope") == warnings
-    assert "secret" not in caplog.text

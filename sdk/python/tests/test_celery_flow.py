@@ -4,13 +4,15 @@
 
 from collections.abc import Iterator
 from typing import Any, cast
+from unittest.mock import Mock
 
 import celery
+import celery.app.base
 import flask
 import kombu
 import pytest
 from celery.contrib.testing import worker
-from celery.exceptions import Ignore, Reject
+from celery.exceptions import Ignore, Reject, Retry
 from django.db import transaction
 from support import LIMIT, new_name, state_of
 
@@ -40,7 +42,7 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 @pytest.fixture
 def base(client: Client) -> Any:
     """A task that waits for this lease fails its test."""
-    return idempotent_task(client, key=str, lease=600)
+    return idempotent_task(client, key=str, lease=600, repeatable=True)
 
 
 def working(app: Any) -> Any:
@@ -181,7 +183,7 @@ def test_a_replaced_task_is_complete(app: Any, base: Any, client: Client) -> Non
     with working(app):
         first = charge.delay(7)
         assert (result_of(first), state_of(client, "bill:7")) == ("parcel 7", "completed")
-    charge.push_request(id=first.id, called_directly=False)
+    charge.push_request(id=first.id, called_directly=False, delivery_info={"routing_key": app.conf.task_default_queue})
     with pytest.raises(Ignore):
         charge(7)
     charge.request.replaced_task_nesting = 2
@@ -206,7 +208,7 @@ def test_a_chain_does_not_get_none_for_a_large_result(app: Any, base: Any) -> No
         assert result_of(first.delay(7)) is None
 
 
-def test_a_duplicate_in_another_queue_is_reported(app: Any, base: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_task_in_a_second_queue_fails(app: Any, base: Any) -> None:
     billing = new_name()
     mail = new_name()
     app.conf.task_queues = {billing: {"routing_key": billing}, mail: {"routing_key": mail}}
@@ -222,9 +224,9 @@ def test_a_duplicate_in_another_queue_is_reported(app: Any, base: Any, caplog: p
     with working(app):
         first = result_of(handle.apply_async([7], queue=billing))
         assert result_of(audit.apply_async([7], queue=billing)) != first
-        for queue in (billing, mail):
-            assert result_of(handle.apply_async([7], queue=queue)) == first
-            assert ("another application or queue" in caplog.text) == (queue == mail)
+        assert result_of(handle.apply_async([7], queue=billing)) == first
+        with pytest.raises(HoldfastError, match="shared_keys"):
+            result_of(handle.apply_async([7], queue=mail))
 
 
 def test_a_task_of_another_application_fails(app: Any, base: Any) -> None:
@@ -254,7 +256,7 @@ def test_applications_share_keys_on_request(app: Any, client: Client) -> None:
 
 def test_release_for_sees_the_error_behind_an_automatic_retry(app: Any, client: Client) -> None:
     errors, flags = [ConnectionRefusedError(), TimeoutError()], list[bool]()
-    base = idempotent_task(client, key=str, lease=600, release_for=ConnectionRefusedError)
+    base = idempotent_task(client, key=str, lease=600, repeatable=True, release_for=ConnectionRefusedError)
 
     @app.task(base=base, shared=False, autoretry_for=(OSError,), default_retry_delay=0)
     def charge(_order: int) -> None:
@@ -265,3 +267,84 @@ def test_release_for_sees_the_error_behind_an_automatic_retry(app: Any, client: 
     with working(app):
         result_of(charge.delay(7))
     assert flags == [False, False, True]
+
+
+@pytest.mark.parametrize("how", ["raise", "autoretry", "retry", "quiet", "reject", "unknown"])
+def test_a_task_that_is_not_repeatable_fails_once(app: Any, client: Client, how: str) -> None:
+    runs, errors = list[int](), list[Exception]()
+
+    def work(task: Any, order: int) -> None:
+        runs.append(order)
+        if how in ("raise", "autoretry"):
+            raise OSError if how == "autoretry" else ValueError
+        if how == "reject":
+            raise Reject(requeue=True)
+        if how == "unknown":
+            cast(Any, current_execution()).disposition = "lapses"
+        else:
+            task.retry(throw=how != "quiet")
+
+    def on_failure(_task: object, error: Exception, *_: object) -> None:
+        errors.append(error)
+
+    options = {"bind": True, "shared": False, "autoretry_for": (OSError,), "default_retry_delay": 0}
+    charge = app.task(base=idempotent_task(client, key=str, lease=600), on_failure=on_failure, **options)(work)
+    with working(app), pytest.raises(HoldfastError, match=r"release_for.*repeatable"):
+        result_of(charge.delay(7))
+    causes = {"raise": ValueError, "autoretry": OSError, "unknown": type(None)}
+    assert (runs, [type(error.__cause__) for error in errors]) == ([7], [causes.get(how, HoldfastError)])
+
+
+def test_a_task_that_has_done_nothing_or_goes_on_under_another_key_is_retried(app: Any, client: Client) -> None:
+    runs: list[int] = []
+
+    def work(task: Any, page: int) -> int:
+        runs.append(page)
+        if len(runs) == 1:
+            raise ConnectionRefusedError
+        if page == 1:
+            task.retry([2])
+        return page
+
+    base = idempotent_task(client, key=str, lease=600, release_for=ConnectionRefusedError)
+    options = {"bind": True, "shared": False, "autoretry_for": (OSError,), "default_retry_delay": 0}
+    export = app.task(name="export", base=base, **options)(work)
+    with working(app):
+        assert (result_of(export.delay(1)), runs) == (2, [1, 1, 2])
+    assert list(client.list_keys(state="unfinished")) == []
+
+
+@pytest.mark.parametrize("routing_key", ["shop.default", "shop.mail", "shop.orders.eu"])
+@pytest.mark.parametrize("has_route", [False, True])
+def test_a_delayed_task_keeps_its_route_with_quorum_queues(
+    app: Any, base: Any, routing_key: str, has_route: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange, published = kombu.Exchange("shop", "topic"), list[Any]()
+    bindings = {"default": "shop.default", "mail": "shop.mail", "orders": "shop.orders.*"}
+    app.conf.task_queues = [kombu.Queue(name, exchange, pattern) for name, pattern in bindings.items()]
+    app.conf.task_default_queue = "default"
+    if has_route:
+        app.conf.task_routes = {"charge": {"exchange": "shop", "exchange_type": "topic", "routing_key": "shop.default"}}
+
+    def publish(*_: object, **options: Any) -> None:
+        published.append(options)
+
+    def work(_order: int) -> str:
+        if len(published) < 6:
+            raise NotNow(5)
+        return "paid"
+
+    def deliver(exchange: str, routing_key: str) -> object:
+        delivery = {"exchange": exchange, "routing_key": routing_key}
+        charge.push_request(id="a", args=[7], kwargs={}, called_directly=False, delivery_info=delivery)
+        return charge(7)
+
+    monkeypatch.setattr(celery.app.base, "detect_quorum_queues", Mock(return_value=(True, "default")))
+    monkeypatch.setattr(app.amqp, "send_task_message", publish)
+    charge = app.task(name="charge", base=base, shared=False)(work)
+    delayed = ".".join([*f"{5:028b}", routing_key])
+    for delivery in [("shop", routing_key), *[("celery_delayed_delivery", delayed)] * 5]:
+        with pytest.raises(Retry):
+            deliver(*delivery)
+    assert {(each["exchange"].name, each["routing_key"]) for each in published} == {("celery_delayed_27", delayed)}
+    assert deliver("celery_delayed_delivery", delayed) == deliver("shop", routing_key) == "paid"

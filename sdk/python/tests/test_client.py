@@ -300,10 +300,10 @@ def test_invalid_settings(nodes: str, settings: dict[str, Any]) -> None:
 
 def test_compensate_closes_a_real_conflict_once(tmp_path: Path) -> None:
     with support.holdfast(tmp_path, "demo", "--serve", "--delay", "2ms") as eu, Client(eu, tenant="eu") as client:
-        first = granted(client.reserve("k", REQUEST))
+        first = granted(client.reserve("k", REQUEST, repeatable=True))
         first.start()
         first.extend(0.05)
-        granted(client.reserve("k", REQUEST, wait=30)).complete(PAID)
+        granted(client.reserve("k", REQUEST, wait=30, repeatable=True)).complete(PAID)
         assert first.complete(Envelope(201, b"again")).recorded == "late"
         [conflict] = eventually(lambda: [found for found in client.list_conflicts() if found.ran])
         assert {conflict.answer, *conflict.ran} == {PAID, Envelope(201, b"again")}

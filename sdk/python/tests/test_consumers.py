@@ -52,10 +52,18 @@ def test_decisions(either: Client) -> None:
 @pytest.mark.parametrize(
     "error", [OSError(), hf.NotExecutedError(hf.ReplayUnavailable(200)), hf.InvalidKeyError("empty")]
 )
-def test_the_retry_of_a_failure_is_flagged(either: Client, error: Exception) -> None:
+def test_only_a_repeatable_failure_is_retried(either: Client, error: Exception) -> None:
+    def fail(key: str, **options: Any) -> str:
+        return brief(either.consume(key, REQUEST, raising(error), lease=0.1, **options))
+
     # A busy machine may miss the start of so short a lease.
-    eventually(lambda: brief(either.consume("k", REQUEST, raising(error), lease=0.1)) == "later handler_failed")
-    assert either.consume("k", REQUEST, flag, wait=LIMIT / 2).envelope == Envelope.json(200, True)
+    eventually(lambda: fail("k", repeatable=True) == "later handler_failed")
+    assert either.consume("k", REQUEST, flag, wait=LIMIT / 2, repeatable=True).envelope == Envelope.json(200, True)
+    eventually(lambda: fail("held") == "dead_letter handler_failed")
+    decision = either.consume("held", REQUEST, flag, wait=LIMIT / 2)
+    assert brief(decision) == "dead_letter outcome_unknown"
+    assert all(way in str(decision.error) for way in ("NotNow", "release_for", "repeatable", "key resolve"))
+    assert fail("released", release_for=Exception).startswith("later")
 
 
 def test_a_handler_that_did_nothing(either: Client) -> None:
@@ -73,7 +81,7 @@ def test_unknown_is_never_acknowledged() -> None:
     with dev_store("--severity", "critical") as address, Client(address) as client:
         granted(client.reserve("k", REQUEST, endpoint="default")).extend(0.05)
         eventually(lambda: state_of(client, "k") == "outcome_unknown")
-        assert brief(client.consume("k", REQUEST, flag)) == "later outcome_unknown"
+        assert brief(client.consume("k", REQUEST, flag, repeatable=True)) == "dead_letter outcome_unknown"
     with Client(f"127.0.0.1:{free_port()}", retry=hf.RetryPolicy(attempts=1)) as client:
         assert brief(client.consume("k", REQUEST, flag)) == "later store_failed"
 
@@ -84,6 +92,7 @@ def test_unknown_is_never_acknowledged() -> None:
         (hf.NotExecutedError(hf.InDoubt(0)), "later in_doubt"),
         (hf.NotExecutedError(hf.Superseded(1)), "later superseded"),
         (hf.NotExecutedError(hf.Limited("rate", 2)), "later limited"),
+        (hf.NotExecutedError(hf.Limited("attempts", 2)), "dead_letter limited"),
         (hf.NotExecutedError(hf.ReplayUnavailable(200)), "acknowledge replay_unavailable"),
         (hf.StoreError("forbidden", "", True), "later store_failed"),
         (hf.NotExecutedError(hf.Expired()), "dead_letter expired"),
@@ -208,7 +217,10 @@ def test_the_example_for_sqs(sqs: Any, client: Client, store: str) -> None:
     assert (len(paid), length(queue)) == (1, 1)
     crashed.extend(0.05)
     eventually(lambda: poll(client, sqs, queue, dead, pay) or length(queue) == 0)
-    assert (paid, length(dead)) == ([(1, False), (2, True)], 5)
+    assert (paid, length(dead)) == ([(1, False)], 6)
+    sqs.send_message(QueueUrl=queue, MessageBody='{"id": 3}')
+    poll(client, sqs, queue, dead, raising(OSError()))
+    assert (length(queue), length(dead)) == (0, 7)
 
 
 def test_not_now_releases_only_its_own_key(client: Client) -> None:
@@ -220,7 +232,8 @@ def test_not_now_releases_only_its_own_key(client: Client) -> None:
         with ThreadPoolExecutor() as pool:
             return pool.submit(client.run, "mail", REQUEST, busy).result().envelope
 
-    decisions = [client.consume("order", REQUEST, order, lease=600, wait=LIMIT / 2) for _ in range(3)]
+    decisions = [client.consume("order", REQUEST, order, lease=600, wait=LIMIT / 2, repeatable=True) for _ in range(3)]
     assert flags == [False, True, True]
     assert {(brief(decision), decision.delay) for decision in decisions} == {("later outcome_unknown", 7)}
+    assert brief(client.consume("held", REQUEST, order)) == "dead_letter outcome_unknown"
     assert client.run("mail", REQUEST, flag).envelope == Envelope.json(200, False)

@@ -184,9 +184,9 @@ def test_a_response_is_recorded_after_the_commit(committed: list[int]) -> None:
     assert ("set-cookie" in first.headers, "set-cookie" in second.headers) == (True, False)
 
 
-def test_a_commit_that_fails_records_nothing(committed: list[int]) -> None:
-    response = post(2)
-    assert (response.status_code, response.headers["idempotency-status"], committed) == (500, "unknown", [])
+def test_a_commit_that_fails_records_no_success(committed: list[int]) -> None:
+    found = [(response.status_code, response.headers["idempotency-outcome"]) for response in (post(2), post(2))]
+    assert (found, committed) == ([(500, "unknown")] * 2, [0])
 
 
 @pytest.mark.parametrize(("rolls_back", "counts", "state"), [(False, [1], "completed"), (True, [], "held")])
@@ -198,6 +198,17 @@ def test_an_outer_transaction_decides(
         assert (response["idempotency-status"], committed) == ("unrecorded", [])
         transaction.set_rollback(rolls_back)
     assert (committed, state_of(client, "k")) == (counts, state)
+
+
+@pytest.mark.parametrize(("rolls_back", "state"), [(False, "completed"), (True, "held")])
+def test_an_outer_transaction_decides_a_stream(
+    committed: list[int], client: Client, rolls_back: bool, state: str
+) -> None:
+    with transaction.atomic():
+        response: Any = Browser().post("/rows", headers={"idempotency-key": "k"})
+        transaction.set_rollback(rolls_back)
+    assert state_of(client, "k") == "held"
+    assert (b"".join(response.streaming_content), state_of(client, "k")) == (b"(1,)", state)
 
 
 def test_a_call_within_the_process_is_outside_the_step_of_its_caller(committed: list[int]) -> None:
@@ -293,7 +304,7 @@ def test_the_retry_of_a_caller_that_hung_up_under_asgi_is_replayed(
 def test_a_stream_and_a_request_without_a_key_are_still_cancelled(committed: list[int], client: Client) -> None:
     assert asyncio.run(call("slow_async", key=None, hangs_up=True)) == []
     assert asyncio.run(call("events", hangs_up=True)) == []
-    assert state_of(client, "k") == "completed"
+    assert state_of(client, "k") == "held"
 
 
 def test_no_view_begins_in_a_request_that_django_has_cancelled(database: Path, store: str, client: Client) -> None:
@@ -329,4 +340,4 @@ def test_a_timeout_cannot_end_a_sync_view_so_its_response_is_stored(committed: l
 
 def test_a_timeout_ends_the_stream_of_a_sync_view(committed: list[int], client: Client) -> None:
     assert asyncio.run(call("events", TIMEOUT)) == [504]
-    assert state_of(client, "k") == "completed"
+    assert state_of(client, "k") == "held"

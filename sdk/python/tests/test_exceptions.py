@@ -1,26 +1,40 @@
-"""An exception keeps the lease of a request, because its work may still run. One that is a response does not."""
+"""What an exception does to the key of a request: an unhandled one, a framework's answer, and a provider's error."""
+
+# pyright: reportMissingTypeStubs=false
 
 import asyncio
 import contextlib
+import email.message
+import json
+import urllib.error
 from typing import Any
 
+import botocore.exceptions
 import fastapi
 import flask
 import httpx
 import pytest
+import requests
+import stripe
 import werkzeug.exceptions
 import werkzeug.test
+from adapters import ADAPTERS, Script, Service, serve_asgi
+from support import state_of
 
-from holdfast_client import AsyncClient, Client, Rules, asgi, current_execution, wsgi
+from holdfast_client import AsyncClient, Client, RetryPolicy, Rules, asgi, current_execution, wsgi
+from holdfast_client._http.exceptions import received_statuses
 from holdfast_client.flask import protect
+from holdfast_client.httpx import IdempotentTransport
 
 KEY = {"idempotency-key": "k"}
-RULES = Rules(lease=600)
+RULES = Rules(lease=600, repeatable=True)
 
 
 @pytest.mark.parametrize("framework", ["flask", "propagating", "fastapi"])
 @pytest.mark.parametrize("error", [ValueError, asyncio.TimeoutError])
-def test_an_exception_keeps_the_lease(client: Client, store: str, framework: str, error: type[Exception]) -> None:
+def test_an_exception_of_repeatable_work_keeps_the_lease(
+    client: Client, store: str, framework: str, error: type[Exception]
+) -> None:
     executions: list[Any] = []
 
     def fail() -> str:
@@ -46,15 +60,102 @@ def test_an_exception_keeps_the_lease(client: Client, store: str, framework: str
     assert [execution.remaining() > 1 for execution in executions] == [True]
 
 
-@pytest.mark.parametrize("framework", [fastapi.HTTPException, werkzeug.exceptions.abort])
-@pytest.mark.parametrize(("status", "keeps_lease"), [(403, False), (408, True), (500, True)])
-def test_a_raised_refusal_ends_the_lease(client: Client, framework: Any, status: int, keeps_lease: bool) -> None:
-    executions: list[Any] = []
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_an_exception_is_stored_as_a_failure(adapter: str, store: str, client: Client) -> None:
+    service = Service(adapter, store, client)
+    first, retry = service.post(Script(fails_in="handler")), service.post(Script())
+    assert (first.status, retry.status, json.loads(retry.body)["code"]) == (500, 500, "handler-failed")
+    assert (retry.header("idempotency-outcome"), retry.header("stripe-should-retry")) == ("unknown", "false")
+    assert (len(service.executions), service.verdicts) == (1, ["died", "replayed"])
 
-    def refuse(*_: object) -> list[bytes]:
-        executions.append(current_execution())
-        raise framework(status)
 
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("adapter", ["wsgi", "django", "fastapi"])
+@pytest.mark.parametrize("rules", [{"on_failure": "release"}, {"on_failure": "lapse"}, {"statuses": [201, 500]}])
+def test_no_exception_is_stored_under_other_rules(adapter: str, rules: Any, store: str, client: Client) -> None:
+    Service(adapter, store, client, rules=Rules(**rules)).post(Script(fails_in="handler"))
+    assert state_of(client, "k") == "held"
+
+
+@pytest.mark.parametrize("framework", ["starlette", "werkzeug"])
+@pytest.mark.parametrize(
+    ("status", "retry_after", "retry"),
+    [(404, None, "final"), (403, None, "final"), (429, None, "final"), (429, 1, "runs"), (500, None, "unknown")],
+)
+def test_a_raised_answer_ends_like_its_response(
+    client: Client, framework: str, status: int, retry_after: int | None, retry: str
+) -> None:
+    headers, runs = {"retry-after": str(retry_after)} if retry_after else {}, list[bool]()
+
+    def refuse(_environ: object, start: Any) -> list[bytes]:
+        runs.append(True)
+        if len(runs) > 1:
+            start("201 Created", [])
+            return []
+        if framework == "starlette":
+            raise fastapi.HTTPException(status, headers=headers)
+        werkzeug.exceptions.abort(flask.Response(b"no", status, headers))
+
+    caller = werkzeug.test.Client(wsgi.IdempotencyMiddleware(refuse, client))
     with pytest.raises((fastapi.HTTPException, werkzeug.exceptions.HTTPException)):
-        werkzeug.test.Client(wsgi.IdempotencyMiddleware(refuse, client, rules=RULES)).post("/", headers=KEY)
-    assert [execution.remaining() > 1 for execution in executions] == [keeps_lease]
+        caller.post("/", headers=KEY)
+    again = caller.post("/", headers=KEY, buffered=True)
+    assert again.status_code == (201 if retry == "runs" else status)
+    assert again.headers.get("idempotency-outcome") == ("unknown" if retry == "unknown" else None)
+
+
+def provider(status: int) -> httpx.MockTransport:
+    return httpx.MockTransport(lambda _: httpx.Response(status, headers={"retry-after": "1"}))
+
+
+@pytest.mark.parametrize("framework", ["flask", "fastapi"])
+@pytest.mark.parametrize("way", ["transport", "error handler", "cause", "own limiter"])
+@pytest.mark.parametrize("status", [401, 429, 503])
+def test_the_status_of_a_provider_is_a_failure(
+    client: Client, store: str, framework: str, way: str, status: int
+) -> None:
+    charges: list[bool] = []
+    kind: Any = flask.Response if framework == "flask" else fastapi.Response
+
+    def refusal(*_: object) -> Any:
+        return kind(b"", status, {"retry-after": "1"})
+
+    def charge() -> Any:
+        charges.append(True)
+        transport = provider(status)
+        with httpx.Client(
+            transport=IdempotentTransport(transport, retry=RetryPolicy(attempts=1)) if way == "transport" else transport
+        ) as bank:
+            response = bank.get("http://bank.invalid/")
+        try:
+            return refusal() if way in ("transport", "own limiter") else response.raise_for_status()
+        except httpx.HTTPStatusError as error:
+            raise (LookupError() if way == "cause" else error) from (error if way == "cause" else None)
+
+    app: Any = flask.Flask(__name__) if framework == "flask" else fastapi.FastAPI()
+    app.post("/")(charge)
+    for error in (LookupError, httpx.HTTPStatusError):
+        (app.register_error_handler if framework == "flask" else app.add_exception_handler)(error, refusal)
+    if framework == "flask":
+        protect(app, client)
+        outcomes = [app.test_client().post("/", headers=KEY).headers.get("idempotency-outcome") for _ in range(2)]
+    else:
+        app.add_middleware(asgi.IdempotencyMiddleware, client=AsyncClient(store, tenant=client.tenant))
+        outcomes = [asyncio.run(serve_asgi(app, "/", KEY, b"")).header("idempotency-outcome") for _ in range(2)]
+    assert (len(charges), outcomes) == ((2, [None] * 2) if way == "own limiter" else (1, ["unknown"] * 2))
+
+
+def test_errors_of_received_responses_are_told_from_own_ones() -> None:
+    response, own = requests.Response(), Exception()
+    response.status_code, vars(own)["response"] = 429, fastapi.Response(status_code=429)
+    metadata: Any = {"ResponseMetadata": {"HTTPStatusCode": 429}}
+    for error in (
+        requests.HTTPError(response=response),
+        stripe.RateLimitError("slow down", http_status=429),
+        urllib.error.HTTPError("http://bank.invalid/", 429, "", email.message.Message(), None),
+        botocore.exceptions.ClientError(metadata, "PutItem"),
+    ):
+        assert received_statuses(error) == {429}
+    for error in (own, fastapi.HTTPException(429), werkzeug.exceptions.TooManyRequests(), OSError(429), None):
+        assert received_statuses(error) == set()

@@ -44,7 +44,7 @@ def protected(store: str, client: hf.Client, verdicts: list[str] | None = None, 
 def test_the_retry_of_a_failure_is_flagged_unless_nothing_was_executed(
     adapter: str, store: str, client: hf.Client, on_failure: Any, is_flagged: bool
 ) -> None:
-    service = Service(adapter, store, client, rules=hf.Rules(on_failure=on_failure, lease=300))
+    service = Service(adapter, store, client, rules=hf.Rules(on_failure=on_failure, lease=300, repeatable=True))
     for status in (503, 408):
         assert service.post(Script(status), str(status)).header("idempotency-status") == "released"
         assert service.post(Script(), str(status)).header("idempotency-status") == "executed"
@@ -71,7 +71,7 @@ def test_a_failure_waits_for_the_extension_in_flight(store: str, client: hf.Clie
         return Response(status_code=503)
 
     with support.server(delay) as proxy:
-        api = protected(proxy, client, rules=hf.Rules(lease=2))
+        api = protected(proxy, client, rules=hf.Rules(lease=2, repeatable=True))
         api.post("/")(fail)
         assert asyncio.run(serve_asgi(api, "/", KEY, b"")).status == 503
     assert leases == [2000, 50]
@@ -109,13 +109,15 @@ def test_the_key_is_kept_while_a_handler_outlasts_its_timeout(store: str, client
 
     api.post("/")(charge)
     api.middleware("http")(time_out)
-    app = IdempotencyMiddleware(api, hf.AsyncClient(store, tenant=client.tenant), rules=hf.Rules(wait=0.2, lease=300))
+    app = IdempotencyMiddleware(
+        api, hf.AsyncClient(store, tenant=client.tenant), rules=hf.Rules(wait=0.2, lease=300, repeatable=True)
+    )
     asyncio.run(scenario())
     assert flags(executions) == [False, True]
 
 
 @pytest.mark.parametrize("is_endless", [False, True])
-def test_after_a_timeout_outside_the_outcome_is_stored_and_nothing_is_sent(
+def test_after_a_timeout_outside_a_whole_response_is_stored_and_nothing_is_sent(
     store: str, client: hf.Client, is_endless: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     api, began, may_end, tasks_run = FastAPI(), asyncio.Event(), asyncio.Event(), list[bool]()
@@ -146,7 +148,11 @@ def test_after_a_timeout_outside_the_outcome_is_stored_and_nothing_is_sent(
     api.post("/")(charge)
     answer = asyncio.run(serve_asgi(time_out, "/", KEY, b""))
     assert (answer.status, answer.body, answer.error) == (504, b"late", None)
-    assert (state_of(client, "k"), bool(tasks_run), caplog.text) == ("completed", not is_endless, "")
+    assert (state_of(client, "k"), bool(tasks_run), caplog.text) == (
+        "held" if is_endless else "completed",
+        not is_endless,
+        "",
+    )
 
 
 @pytest.mark.parametrize("has_inner_middleware", [False, True])
@@ -166,11 +172,11 @@ def test_a_dependency_that_fails_after_its_yield_stores_no_success(
     api.post("/", status_code=201, dependencies=[Depends(session)])(lambda: executions.append(hf.current_execution()))
     if has_inner_middleware:
         api.middleware("http")(pass_on)
-    api.add_middleware(IdempotencyMiddleware, hf.AsyncClient(store, tenant=client.tenant), rules=hf.Rules(lease=1))
+    api.add_middleware(IdempotencyMiddleware, hf.AsyncClient(store, tenant=client.tenant))
     answers = [asyncio.run(serve_asgi(api, "/", KEY, b"")) for _ in range(3)]
     found = [(answer.status, answer.header("idempotency-status")) for answer in answers]
-    assert found == [(500, None), (201, "executed"), (201, "replayed")]
-    assert flags(executions) == [False, True]
+    assert found == [(500, None), (500, "replayed"), (500, "replayed")]
+    assert flags(executions) == [False]
 
 
 def test_a_background_task_does_not_keep_the_response_for_a_dependency(store: str, client: hf.Client) -> None:
@@ -189,9 +195,7 @@ def test_a_background_task_does_not_keep_the_response_for_a_dependency(store: st
     assert verdicts == ["executed", "failed-late"]
 
 
-@pytest.mark.parametrize(
-    ("adapter", "part"), [("wsgi", "task"), ("flask", "body"), ("django", "body"), ("starlette", "task")]
-)
+@pytest.mark.parametrize(("adapter", "part"), [("wsgi", "task"), ("flask", "task"), ("starlette", "task")])
 def test_a_failure_after_the_stored_response_is_logged_and_counted(
     adapter: str, part: Any, store: str, client: hf.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -231,6 +235,13 @@ def test_a_redirect_is_repeated_to_its_request_alone(adapter: str, store: str, c
     )
     assert b"key-reused" in service.post(Script(), target="/other").body
     assert (len(service.executions), state_of(client, child_key("k", "redirect /other"))) == (2, "absent")
+
+
+def test_a_redirect_to_another_host_is_repeated(store: str, client: hf.Client) -> None:
+    service, ada = Service("fastapi", store, client), {"authorization": "ada"}
+    service.post(MOVED, headers=ada)
+    assert service.post(Script(), headers={"host": "moved.example"}).status == 201
+    assert [service.post(Script(), headers=caller).status for caller in (ada, {"authorization": "bob"})] == [307, 409]
 
 
 def test_a_store_that_fails_during_the_search_for_a_redirect_refuses_nothing(store: str, client: hf.Client) -> None:

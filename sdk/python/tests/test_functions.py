@@ -1,20 +1,27 @@
 """Which results of a function are stored, and which of its calls are the same."""
 
+import builtins
+import contextlib
 import copy
 import enum
 import functools
 import hashlib
+import importlib
 import json
+import runpy
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from pathlib import Path
 from typing import Any, NamedTuple, cast
 from uuid import UUID
 
+import flask
 import pydantic
 import pytest
+from starlette.responses import StreamingResponse
 from support import REQUEST, new_name, state_of
 from werkzeug.datastructures import MultiDict
 
@@ -210,19 +217,92 @@ def test_an_annotation_may_be_imported_only_for_type_checking(client: Client) ->
     assert client.idempotent("refund", key=str)(module["refund"])("7") == "7"
 
 
-def test_two_functions_with_one_name_are_reported_once(
-    client: Client, store: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_second_function_with_one_name_is_refused(client: Client, store: str) -> None:
     def mail(order: str, _to: str = "") -> None: ...
 
     async def charge(order: str) -> None: ...
 
     for same in (mail, functools.partial(mail, _to="ada"), functools.cache(mail)):
         client.idempotent("order", key=str)(same)
-    async_client = AsyncClient(store, tenant=client.tenant)
-    async_client.idempotent("order", key=str, tenant=new_name())(charge)
-    assert not caplog.text
+    AsyncClient(store).idempotent("order", key=str, tenant=new_name())(charge)
+    AsyncClient("127.0.0.1:1", tenant=client.tenant).idempotent("order", key=str)(charge)
     for _ in range(2):
-        async_client.idempotent("order", key=str)(charge)
-    assert caplog.text.count("two functions have one name") == 1
-    assert all(f"<locals>.{name} at" in caplog.text for name in ("mail", "charge"))
+        with pytest.raises(ValueError, match=r"<locals>\.mail at .*<locals>\.charge at"):
+            AsyncClient(store, tenant=client.tenant).idempotent("order", key=str)(charge)
+
+
+def test_a_module_may_be_loaded_again(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def source(*names: str) -> str:
+        return "".join(f"\n@client.idempotent('order', key=str)\ndef {name}(order): return 1\n" for name in names)
+
+    name = f"shop_{new_name()}"
+    file = tmp_path / f"{name}.py"
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr(builtins, "client", client, raising=False)
+    file.write_text(source("charge"))
+    module = importlib.import_module(name)
+    for text in ("\n" + source("charge"), source("renamed")):
+        file.write_text(text)
+        importlib.reload(module)
+        runpy.run_path(str(file))
+    file.write_text(source("handle", "handle"))
+    with pytest.raises(ValueError, match="both have the name"):
+        importlib.reload(module)
+
+
+def test_a_cell_of_a_notebook_may_run_again(client: Client) -> None:
+    def run(cell: int, name: str) -> None:
+        text = f"@client.idempotent('order', key=str)\ndef {name}(order): return {cell}"
+        exec(compile(text, f"/cells/{cell}.py", "exec"), namespace)
+
+    namespace: dict[str, Any] = {"client": client}
+    run(1, "charge")
+    run(2, "charge")
+    with pytest.raises(ValueError, match="both have the name"):
+        run(3, "mail")
+
+
+class Refund(dict[str, int]):
+    def __init__(self, amount: object) -> None:
+        super().__init__(order=7)
+        self._amount = amount
+
+
+class Parcel(list[int]):
+    __slots__ = ("_weight",)
+
+    def __init__(self, weight: int) -> None:
+        super().__init__()
+        self._weight = weight
+
+
+@dataclass
+class Holder:
+    content: object
+
+
+@pytest.mark.parametrize("make", [Refund, Parcel, lambda amount: [Holder({"of": Refund(amount)})]])  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+def test_a_private_attribute_is_compared(client: Client, make: Callable[[int], object]) -> None:
+    function = taking(client)
+    assert function(make(100)) == function(make(100))
+    with pytest.raises(NotExecutedError, match="Mismatch"):
+        function(make(999))
+    with pytest.raises(TypeError, match="payload="):
+        function(Refund(object()))
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        iter("pay"),
+        {"payments": [iter("pay")]},
+        contextlib.contextmanager(lambda: (step for step in "p"))(),
+        StreamingResponse(iter("pay")),
+        flask.Response(iter("pay")),
+    ],
+)
+def test_a_result_that_has_yet_to_work_completes_no_key(client: Client, result: object) -> None:
+    with pytest.raises(TypeError, match="has not finished"):
+        returning(client, result)()
+    assert state_of(client, "f:1") == "held"

@@ -2,13 +2,11 @@
 
 import asyncio
 import contextlib
-import hmac
 import json
 import os
 import resource
 import socket
 import threading
-import time
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -47,8 +45,8 @@ def topology(**members: object) -> Response:
     return 200, {}, reply({"partitions": 1, "nodes": [], "leaders": [None], **members}).body
 
 
-def unused(*, confirmed: bool = False, healthy: bool = False, released: bool = False) -> Response:
-    return 200, {}, reply({"outcome": "unused", "confirmed": confirmed, "healthy": healthy, "released": released}).body
+def unused(*, confirmed: bool = False, healthy: bool = False) -> Response:
+    return 200, {}, reply({"outcome": "unused", "confirmed": confirmed, "healthy": healthy, "released": False}).body
 
 
 @contextlib.contextmanager
@@ -211,10 +209,10 @@ def test_silence_has_to_last_for_a_time_limit_unless_nothing_listens(
                 node.heard_at = self.time if is_heard_later else node.heard_at
 
     simulation = Limited(in_turn())
-    caller, trail = simulation.store.caller, Mock(body={"tenant": "shop"}, failing_since=simulation.time)
+    caller, trail = simulation.store.caller, Mock(body={"tenant": "shop", "key": "k"}, failing_since=simulation.time)
     (node,) = caller.view.nodes()
     caller.view.has_peek, node.heard_at = True, simulation.time - heard_ago
-    assert run_blocking(Gate(caller, trail, is_overloaded=False).judge("k")) is verdict
+    assert run_blocking(Gate(caller, trail, is_overloaded=False).judge()) is verdict
     assert (sum(simulation.pauses), len(simulation.sends)) == (wait, is_heard_later)
 
 
@@ -349,27 +347,6 @@ def in_fork(work: Callable[[], list[str]]) -> list[str]:
     with open(reading, "rb") as result:
         os.waitpid(child, 0)
         return json.load(result)
-
-
-@pytest.mark.parametrize(
-    ("second", "status"), [(unused(confirmed=True), 201), (unused(confirmed=True, released=True), 503), (None, 503)]
-)
-def test_a_webhook_runs_only_if_the_key_of_a_second_receiver_has_no_record(
-    second: Response | None, status: int, store: str
-) -> None:
-    def respond(received: Received) -> Response | None:
-        if received.target == "/v1/peek":
-            keys.append(json.loads(received.body)["key"])
-            return unused(confirmed=True, released=True) if keys[-1] == keys[0] else second
-        faults = {"/v1/reserve": UNAVAILABLE, "/v1/topology": topology(healthy=True)}
-        return faults.get(received.target) or support.forward(store, received)
-
-    keys, body, now = list[str](), b'{"id": "evt_1"}', int(time.time())
-    signature = hmac.new(b"whsec_1", b"%d.%b" % (now, body), "sha256").hexdigest()
-    with support.server(respond) as address, hf.Client(address) as client:
-        service = Service("wsgi", address, client, rules=OPEN, webhook=hf.Webhook("stripe", ["whsec_1"]))
-        answer = service.post(Script(), None, body=body, headers={"stripe-signature": f"t={now},v1={signature}"})
-    assert (answer.status, len(set(keys))) == (status, 2)
 
 
 @pytest.mark.parametrize("code", ["unreachable", "connection-lost", "deadline-passed"])

@@ -27,13 +27,22 @@ def ending(code: int, *messages: bytes, is_stream: bool = False) -> Script:
     return Script(200, (TYPE,), (*messages, frame(0x80, b"grpc-status: %d\r\n" % code)), is_stream)
 
 
+def code_of(headers: Any, body: bytes) -> int | None:
+    status = grpc_web.read_status(headers, body)
+    return status and status.code
+
+
 def retry_of(service: Service, script: Script, key: str = "k") -> str:
     """Returns what the retry of a call with this response does."""
     before = len(service.executions)
     first, second = service.post(script, key), service.post(ending(0), key)
     assert (first.status, first.body) == (200, b"".join(script.chunks))
     if len(service.executions) == before + 1:
-        return second.header("idempotency-status") or json.loads(second.body)["code"]
+        return (
+            second.header("idempotency-outcome")
+            or second.header("idempotency-status")
+            or json.loads(second.body)["code"]
+        )
     execution = service.executions[-1]
     return "flagged" if execution and execution.possible_duplicate else "runs"
 
@@ -49,7 +58,7 @@ def make(request: pytest.FixtureRequest, store: str, client: Client, database: o
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
 def test_vectors(case: Any) -> None:
     headers = [(name, value) for name, value in case["headers"]]
-    assert grpc_web.read_status(headers, base64.b64decode(case["body_base64"])) == case["code"]
+    assert code_of(headers, base64.b64decode(case["body_base64"])) == case["code"]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -60,10 +69,10 @@ def test_a_status_is_found_after_any_messages_and_damage_raises_nothing(seed: in
         body = b"".join(ending(code, *messages).chunks)
         at = rng.randrange(len(body))
         text = base64.b64encode(body[:at]) + base64.b64encode(body[at:])
-        assert grpc_web.read_status([TYPE], body) == grpc_web.read_status(text_type, text) == code
-        assert grpc_web.read_status([TYPE], body[:at]) == 2
+        assert code_of([TYPE], body) == code_of(text_type, text) == code
+        assert code_of([TYPE], body[:at]) == 2
         for headers, whole in (([TYPE], body), (text_type, text)):
-            found = grpc_web.read_status(headers, whole[:at] + rng.randbytes(2) + whole[at + rng.randrange(4) :])
+            found = code_of(headers, whole[:at] + rng.randbytes(2) + whole[at + rng.randrange(4) :])
             assert found is None or 0 <= found <= 16
 
 
@@ -71,19 +80,35 @@ def test_a_status_is_found_after_any_messages_and_damage_raises_nothing(seed: in
 @pytest.mark.parametrize(
     ("rules", "messages", "expected"),
     [
-        ({}, (), "sffsfssffsfsfffff"),
-        ({}, (MESSAGE,), "sffsfssffsfsfffff"),
-        ({"profile": "stripe"}, (), "sssssssfssssfsssf"),
-        ({"on_failure": "release"}, (MESSAGE,), "sffsfssffsfsfffff"),
+        ({}, (), "suususssssssruuur"),
+        ({}, (MESSAGE,), "suusussuusssuuuuu"),
+        ({"statuses": [201]}, (), "suususssssssruuur"),
+        ({"repeatable": True}, (MESSAGE,), "sffsfssffsssfffff"),
+        ({"on_failure": "release"}, (), "srrsrsssssssrrrrr"),
     ],
 )
 def test_every_code_has_its_ending(make: Make, rules: Any, messages: tuple[bytes, ...], expected: str) -> None:
-    service, letters = make(**rules), {"replayed": "s", "runs": "r", "flagged": "f"}
+    service, letters = make(**rules), {"replayed": "s", "unknown": "u", "runs": "r", "flagged": "f"}
     assert "".join(letters[retry_of(service, ending(code, *messages), str(code))] for code in range(17)) == expected
 
 
-def test_a_failure_is_not_stored(make: Make) -> None:
-    service = make()
+@pytest.mark.parametrize(
+    ("trailer", "retry"),
+    [
+        (b"grpc-retry-pushback-ms: 0", "runs"),
+        (b"grpc-retry-pushback-ms: -1", "replayed"),
+        (
+            b"grpc-retry-pushback-ms: 0\r\ngrpc-status-details-bin: " + base64.b64encode(b"\n\1x\x12\x08holdfast"),
+            "unknown",
+        ),
+    ],
+)
+def test_only_a_pushback_of_the_service_itself_invites_a_retry(make: Make, trailer: bytes, retry: str) -> None:
+    assert retry_of(make(), Script(200, (TYPE,), (frame(0x80, b"grpc-status: 8\r\n" + trailer),))) == retry
+
+
+def test_a_failure_of_repeatable_work_is_not_stored(make: Make) -> None:
+    service = make(repeatable=True)
     assert retry_of(service, ending(14), "whole") == "flagged"
     assert retry_of(service, ending(7, MESSAGE, is_stream=True), "chunks") == "flagged"
     assert retry_of(service, Script(200, (TYPE, ("grpc-status", "14")), (b"",)), "headers") == "flagged"

@@ -19,8 +19,10 @@ from support import GUIDES, LIMIT, Received, Response, holdfast, new_name, serve
 ROUTE = '[[route]]\npath = "/{*rest}"\nupstream = ["http://127.0.0.1:9000"]\n'
 OWN_ROUTE = ROUTE.replace("/{*rest}", "/webhook")
 SCOPE = 'scope_header = "x-user-id"\n'
-GITHUB = 'webhook = { sender = "github", secret_file = "github.secret" }\n'
-RENAMED = 'endpoint = "billing"\n' + GITHUB
+WEBHOOK = 'webhook = { sender = "github", secret_file = "github.secret" }\n'
+REPEATABLE = "repeatable = true\n"
+GITHUB = 'endpoint = "POST /webhook"\n' + WEBHOOK
+RENAMED = 'endpoint = "billing"\n' + WEBHOOK
 
 
 def block(page: str, heading: str, language: str) -> str:
@@ -37,6 +39,8 @@ class Service:
         self.keys: set[str | None] = set()
         self.failing: set[str] = set()
         self._stack, self._folder, self._store, self._tenant = stack, folder, store, new_name()
+        # Outside a webhook a signature is a credential, so a retry needs the same one.
+        self._signed_at = int(time.time())
         self._caller = stack.enter_context(httpx.Client(trust_env=False, timeout=LIMIT))
         self.address = stack.enter_context(server(self._handle))
 
@@ -54,7 +58,7 @@ class Service:
 
     def send(self, gateway: str, operation: str, path: str = "/webhook") -> str:
         """Sends a request that suits every key source. Returns its `Idempotency-Status`, or the code of its refusal."""
-        body, now = json.dumps({"id": operation}), int(time.time())
+        body, now = json.dumps({"id": operation}), self._signed_at
         github, stripe = (hmac.digest(b"secret", text.encode(), "sha256").hex() for text in (body, f"{now}.{body}"))
         headers = {
             "host": "shop.test",
@@ -99,7 +103,7 @@ def shell(script: str, store: str, folder: Path) -> str:
     ids=["webhook", "scope", "key", "tenant"],
 )
 def test_only_a_direct_switch_repeats_an_effect(service: Service, before: str, after: str, tenant: str | None) -> None:
-    old, new = service.gateway(OWN_ROUTE + before), service.gateway(OWN_ROUTE + after, tenant)
+    old, new = service.gateway(OWN_ROUTE + REPEATABLE + before), service.gateway(OWN_ROUTE + after, tenant)
     both = service.gateway(
         block("keys.md", "Use both keys", "toml").replace(RENAMED, after).replace("127.0.0.1:8080", old), tenant
     )
@@ -118,7 +122,9 @@ def test_upstream_key_can_change_once_no_key_is_unfinished(
     service: Service, store: str, tmp_path: Path, finishes: bool
 ) -> None:
     tenant = new_name()
-    old, new = (service.gateway(f'{ROUTE}{SCOPE}upstream_key = "{key}"', tenant) for key in ("stored", "sent"))
+    old, new = (
+        service.gateway(f'{ROUTE}{SCOPE}{REPEATABLE}upstream_key = "{key}"', tenant) for key in ("stored", "sent")
+    )
     service.failing = {"order-7"}
     service.send(old, "order-7")
     service.failing = set()

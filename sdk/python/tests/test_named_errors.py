@@ -10,7 +10,7 @@ from support import LIMIT, REQUEST, state_of
 
 from holdfast_client import Client, Envelope, Execution, NotNow, current_execution
 
-TIMES: dict[str, Any] = {"lease": 600, "wait": LIMIT / 2}
+TIMES: dict[str, Any] = {"lease": 600, "wait": LIMIT / 2, "repeatable": True}
 
 
 def raising(error: type[Exception]) -> Callable[[Execution], Envelope]:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import math
 import runpy
 import socket
 import time
@@ -21,6 +22,7 @@ from support import REQUEST, Received, Response
 
 from holdfast_client import Client, Envelope, Execution, RetryPolicy, child_key, current_step, uuid_key
 from holdfast_client._http.outgoing import Outgoing, retry_after
+from holdfast_client._http.unanswered import UNANSWERED, Sent
 from holdfast_client.httpx import AsyncIdempotentTransport, IdempotentTransport
 from holdfast_client.requests import IdempotentAdapter
 
@@ -51,6 +53,11 @@ def call(request: pytest.FixtureRequest) -> Iterator[Call]:
 
     with plain, session:
         yield call
+
+
+@pytest.fixture(autouse=True)
+def without_open_keys() -> None:
+    UNANSWERED.get().take(b"", math.inf)
 
 
 @contextlib.contextmanager
@@ -88,6 +95,8 @@ def test_one_key_for_an_operation_with_its_retries_and_redirects(call: Call) -> 
         (400, {}, 1),
         (500, {"stripe-should-retry": "false"}, 1),
         (500, {"idempotent-replayed": "true"}, 1),
+        (500, {"idempotency-outcome": "unknown"}, 1),
+        (429, {"idempotency-status": "executed", "stripe-should-retry": "true"}, 1),
         (503, {"retry-after": "3600"}, 1),
     ],
 )
@@ -184,8 +193,8 @@ def test_each_host_has_a_budget_and_retry_after_is_a_minimum() -> None:
     outgoing = Outgoing(None, ["POST"], 60, lambda: 0.0)
 
     def pause(origin: str) -> float | None:
-        operation = outgoing.begin("POST", origin, "/", {})
-        return operation and operation.after_response(503, {"retry-after": "2"}, 0)
+        operation = outgoing.begin("POST", origin, "/", {}, lambda: Sent("POST", origin, (), b""))
+        return operation.after_response(503, {"retry-after": "2"}, 0)
 
     pauses = [pause("http://a") for _ in range(200)]
     assert 135 <= sum(found is not None for found in pauses) <= 140
@@ -215,7 +224,6 @@ def test_stripe_needs_a_child_key(client: Client, store: str, caplog: pytest.Log
     assert caplog.text.count("has a key of its own") == 1
 
 
-AGAIN = "is sent again without a key"
 ONCE = RetryPolicy(attempts=1)
 
 
@@ -236,63 +244,123 @@ def test_the_recipe_for_tenacity_has_one_key_for_each_order(caplog: pytest.LogCa
     assert not caplog.text
 
 
+UNKNOWN: Response = (500, {"idempotency-outcome": "unknown", "idempotent-replayed": "true"}, b"")
+CUT: Response = (201, {"transfer-encoding": "chunked"}, b"5\r\npa")
+
+
 @pytest.mark.parametrize("library", ["httpx", "requests"])
-@pytest.mark.parametrize("failure", [None, (503, {}, b"")])
-def test_a_retry_loop_without_a_key_is_logged_once(
-    library: str, failure: Response | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    session = requests.Session()
-    session.trust_env = False
-    session.mount("http://", IdempotentAdapter(retry=ONCE))
-    sender = session if library == "requests" else httpx.Client(transport=IdempotentTransport(retry=ONCE))
-    with service(failure, failure, OK) as (url, received), sender:
-        for attempt in tenacity.Retrying(stop=tenacity.stop_after_attempt(3)):
-            with attempt:
-                sender.post(f"{url}/charges?card=secret", json={"card": "secret"}).raise_for_status()
-    assert (len(set(keys(received))), caplog.text.count(AGAIN)) == (3, 1)
-    assert not any(text in caplog.text for text in ("secret", *keys(received)))
+@pytest.mark.parametrize("failure", [None, (503, {}, b""), (409, {"stripe-should-retry": "false"}, b""), UNKNOWN, CUT])
+def test_a_retry_loop_without_a_key_keeps_the_first_one(library: str, failure: Response | None) -> None:
+    def order(url: str) -> None:
+        session = requests.Session()
+        session.trust_env = False
+        session.mount("http://", IdempotentAdapter(retry=ONCE))
+        with session if library == "requests" else httpx.Client(transport=IdempotentTransport(retry=ONCE)) as sender:
+            body: Any = {"files": {"photo": b"cat"}} if library == "requests" else {"json": 1}
+            sender.post(f"{url}/charges", **body).raise_for_status()
+
+    with service(failure, failure, OK) as (url, received):
+        for _ in range(2):
+            tenacity.Retrying(stop=tenacity.stop_after_attempt(3))(order, url)
+    first, second, third, of_next_order = keys(received)
+    assert first == second == third != of_next_order
 
 
-def test_a_retry_after_a_cancellation_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    async def hang(_: httpx.Request) -> httpx.Response:
+def test_a_retry_after_a_cancellation_keeps_its_key_which_one_request_takes() -> None:
+    sent: list[str] = []
+
+    async def hang(request: httpx.Request) -> httpx.Response:
+        sent.append(request.headers["idempotency-key"])
         return await asyncio.Future[httpx.Response]()
 
     async def try_twice() -> None:
         async with httpx.AsyncClient(transport=AsyncIdempotentTransport(httpx.MockTransport(hang))) as client:
-            for _ in range(2):
-                call = asyncio.create_task(client.post("http://service.invalid", json=1))
+            for number in (1, 2):
+                calls = [asyncio.create_task(client.post("http://service.invalid", json=1)) for _ in range(number)]
                 await asyncio.sleep(0)
-                call.cancel()
-                await asyncio.wait([call])
+                for call in calls:
+                    call.cancel()
+                await asyncio.wait(calls)
 
     asyncio.run(try_twice())
-    assert caplog.text.count(AGAIN) == 1
+    assert sent[0] == sent[1] != sent[2]
 
 
-def test_only_an_equal_request_after_one_without_an_answer_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    def post(status: int, target: str, body: Any = b"order", answer: Any = None, **options: Any) -> None:
+def test_only_an_equal_request_takes_an_open_key() -> None:
+    def post(status: int, target: str, body: Any = b"order", answer: Any = None, **options: Any) -> str:
         responses.append(httpx.Response(status, headers=answer))
-        client.request(options.pop("method", "POST"), f"http://service.invalid/{target}", content=body, **options)
+        url = f"http://service.invalid/{target}"
+        return client.request(options.pop("method", "POST"), url, content=body, **options).request.headers[
+            "idempotency-key"
+        ]
 
     responses: list[httpx.Response] = []
-    with httpx.Client(
-        transport=IdempotentTransport(httpx.MockTransport(lambda _: responses.pop()), retry=ONCE)
-    ) as client:
+    transport = IdempotentTransport(httpx.MockTransport(lambda _: responses.pop()), retry=ONCE)
+    with httpx.Client(transport=transport) as client:
+        for status, answer in ((201, None), (400, None), (403, None), (429, {"idempotency-status": "executed"})):
+            assert post(status, "final", answer=answer) != post(status, "final", answer=answer)
+        assert post(503, "stream", iter([b"order"])) != post(503, "stream", iter([b"other"]))
+        assert post(503, "own", headers={"idempotency-key": "k"}) != post(201, "own")
+        key = post(503, "failed")
+        assert key not in (
+            post(201, "failed", b"another order"),
+            post(201, "failed?another"),
+            post(201, "failed", method="PATCH"),
+            post(201, "failed", headers={"authorization": "bob"}),
+            post(201, "failed", headers={"stripe-account": "bob"}),
+        )
+        assert key == post(401, "failed", headers={"traceparent": "other"}) == post(503, "failed")
+        assert post(201, "failed", headers={"idempotency-key": key}) != post(201, "failed")
+        first, *later = [post(503, str(number)) for number in range(257)]
+        assert (post(201, "0") == first, post(201, "1") == later[0]) == (False, True)
+
+
+def test_an_open_key_is_forgotten_although_equal_requests_go_on() -> None:
+    clock, sent = [0.0], list[str]()
+    outgoing = Outgoing(ONCE, ["POST"], 60, lambda: clock[0])
+    for clock[0] in (0, 400, 800):
+        headers: dict[str, str] = {}
+        outgoing.begin("POST", "http://a", "/", headers, lambda: Sent("POST", "http://a/", (), b"")).fail()
+        sent.append(headers["idempotency-key"])
+    assert sent[0] == sent[1] != sent[2]
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+@pytest.mark.parametrize("before", [[], [(400, OK[1], b"")], [CUT], [(307, {"location": "/moved"}, b"")]])
+def test_a_second_call_needs_the_name_of_its_step(
+    call: Call, client: Client, before: list[Response], in_block: bool
+) -> None:
+    def effect(execution: Execution) -> Envelope:
+        with execution.step("cards") if in_block else contextlib.nullcontext():
+            assert tenacity.Retrying(retry=tenacity.retry_if_exception_type(httpx.TransportError) | failed)(call, url)
+            with pytest.raises(RuntimeError, match=r"execution\.step"):
+                call(url)
+            assert keys(received) == keys(received)[:1] * (len(before) + 1)
+        for name in ("card-2", "card-3", "card-3"):
+            with execution.step(name):
+                call(url)
         for _ in range(2):
-            post(201, "paid")
-            post(429, "refused")
-            post(500, "stored", answer={"idempotency-status": "executed"})
-            post(503, "stream", iter([b"order"]))
-        post(503, "own", headers={"idempotency-key": "k"})
-        post(201, "own")
-        post(503, "failed")
-        post(201, "failed", b"another order")
-        post(201, "failed?another")
-        post(201, "failed", method="PATCH")
-        post(201, "failed", headers={"idempotency-key": "k"})
-        for number in range(256):
-            post(503, str(number))
-        post(201, "failed")
-        assert not caplog.text
-        post(201, "0")
-    assert caplog.text.count(AGAIN) == 1
+            call(url, headers={"idempotency-key": execution.child("own")})
+        return Envelope(204)
+
+    failed = tenacity.retry_if_result(lambda status: status != 201)
+    with service(*before, OK) as (url, received):
+        client.run("k", REQUEST, effect)
+    assert len(set(keys(received))) == 4
+
+
+def test_a_call_beside_an_equal_one_needs_the_name_of_its_step(call: Call, client: Client) -> None:
+    contexts, errors = list[contextvars.Context](), list[BaseException | None]()
+
+    def respond(_: Received) -> Response:
+        with ThreadPoolExecutor(1) as pool:
+            errors.append(pool.submit(contexts[0].run, call, f"http://{address}").exception())
+        return OK
+
+    def effect(_: Execution) -> Envelope:
+        contexts.append(contextvars.copy_context())
+        return Envelope(call(f"http://{address}"))
+
+    with support.server(respond) as address:
+        client.run("k", REQUEST, effect)
+    assert [type(error) for error in errors] == [RuntimeError]

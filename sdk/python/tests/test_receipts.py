@@ -43,6 +43,7 @@ from holdfast_client import AsyncClient, Checkpoint, Envelope, Execution, Fencin
 from holdfast_client import _receipt_table as table
 from holdfast_client._lost_context import warned_at
 from holdfast_client.asgi import IdempotencyMiddleware
+from holdfast_client.execution import Effects
 from holdfast_client.httpx import IdempotentTransport
 from holdfast_client.receipts import FencedError, transact
 
@@ -246,7 +247,7 @@ def attempt(key: str, fencing: str, home: str = "eu", region: str = "eu") -> Any
     claims = b"\x01\x22\x02%b\x2a\x02%b\x3a\x03\x1a\x01f\x42\x01e" % (home.encode(), region.encode())
     token = f"{fencing}.{base64.urlsafe_b64encode(claims + bytes(16)).decode().rstrip('=')}"
     facts = {"tenant": "regions", "key": key, "token": token, "fencing": FencingToken.parse(fencing)}
-    return SimpleNamespace(**facts, possible_duplicate=True, disposition=None, remaining=lambda: 1)
+    return SimpleNamespace(**facts, _effects=Effects(), possible_duplicate=True, disposition=None, remaining=lambda: 1)
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ either_argument = pytest.mark.parametrize("find", [current_execution, lambda: No
 
 
 class Checkout:
-    """The requests of one key. The policy of `/orders` holds it, and that of any other path grants it again."""
+    """The requests of one key. `/orders` is `critical`, `/regranted` has `regrant`, and other paths have no policy."""
 
     def __init__(self, servers: Servers, shop: Shop, pool: ThreadPoolExecutor) -> None:
         self.pool = pool
@@ -56,7 +56,7 @@ class Checkout:
     def recover(self) -> str:
         self._shop.lapse(self._key, self._token)
         since = datetime.fromtimestamp(0, timezone.utc)
-        worker = ReceiptWorker(self._shop.client, "test", endpoints=["POST /orders"], since=since)
+        worker = ReceiptWorker(self._shop.client, "test", endpoints=["POST /orders", "POST /plain"], since=since)
         return next(each.status for each in worker.recover(self._shop.db) if each.key == self._key)
 
     def items(self) -> list[str]:
@@ -129,14 +129,33 @@ def test_an_order_waits_for_a_running_audit(checkout: Checkout, shop: Shop) -> N
     assert (checkout.post(handler), checkout.items()) == ((201, "order"), ["audit", "order"])
 
 
-def test_work_that_a_second_call_skips_is_reported(checkout: Checkout, caplog: pytest.LogCaptureFixture) -> None:
-    assert checkout.post(lambda: checkout.write("a") + checkout.write("b")) == (201, "aa")
-    assert "its work is not called" in caplog.text
+def test_a_second_call_raises(checkout: Checkout) -> None:
+    def handler() -> bytes:
+        first = checkout.write("a")
+        with pytest.raises(RuntimeError, match="a second time"):
+            checkout.write("b")
+        return first
+
+    assert (checkout.post(handler), checkout.items()) == ((201, "a"), ["a"])
 
 
-def test_the_example_of_a_retry_in_a_pool_writes_once(servers: Servers, shop: Shop) -> None:
+@pytest.mark.parametrize(
+    ("fails", "recovery"), [("in it", "released"), ("after it", "completed"), ("by 500", "completed")]
+)
+def test_without_a_policy_the_worker_recovers_a_failure(checkout: Checkout, fails: str, recovery: str) -> None:
+    def handler() -> bytes:
+        written = checkout.write("order", before=lambda: 1 / (fails != "in it"))
+        assert fails != "after it"
+        return written
+
+    assert (checkout.post(handler, 500, "/plain")[0], checkout.recover()) == (500, recovery)
+    retry = checkout.post(lambda: checkout.write("order"), 201, "/plain")
+    assert (retry, checkout.items()) == ((201, "order"), ["order"])
+
+
+def test_the_example_of_a_pool_writes_a_receipt(servers: Servers, shop: Shop) -> None:
     place, key = example("../receipts.md", "pooled.py", servers.store)["place"], new_name()
-    notify = Mock(side_effect=[ConnectionError, None])
+    notify = Mock()
 
     def work() -> Envelope:
         shop.db.execute("INSERT INTO orders (tenant, key) VALUES (%s, %s)", [shop.tenant, key])
@@ -144,4 +163,5 @@ def test_the_example_of_a_retry_in_a_pool_writes_once(servers: Servers, shop: Sh
 
     with ThreadPoolExecutor() as pool:
         result = shop.client.run(key, REQUEST, lambda _: place(pool, shop.db, work, notify))
-    assert (result.status, notify.call_count, len(shop.orders(key))) == ("executed", 2, 1)
+    assert (result.status, notify.call_count, len(shop.orders(key))) == ("executed", 1, 1)
+    assert shop.db.execute("SELECT status FROM holdfast_receipts WHERE key = %s", [key]).fetchall() == [(201,)]

@@ -102,7 +102,7 @@ def test_an_async_worker_recovers_the_saga_of_a_dead_process(client: Client, sto
         finally:
             os._exit(1)
     assert os.waitpid(pid, 0)[1] == 0
-    eventually(lambda: state_of(client, "k") == "lapsed")
+    eventually(lambda: state_of(client, "k") == "outcome_unknown")
 
     async def name(step: Step) -> object:
         return step.name
@@ -115,6 +115,14 @@ def test_an_async_worker_recovers_the_saga_of_a_dead_process(client: Client, sto
             return [found.envelope for found in await worker.recover([AsyncSaga("order", order)], "ada")]
 
     assert asyncio.run(recover()) == [Envelope.json(201, [9, 9, "ship"])]
+
+
+def test_an_undo_that_has_yet_to_work_suspends_the_saga(client: Client) -> None:
+    def order(steps: Steps, cents: int) -> Envelope:
+        steps.step("charge", lambda _: cents, lambda _step, _charge: iter(["refund"]))
+        raise Refused("sold out")
+
+    assert client.run_saga("k", Saga("order", order), 9).status == "released"
 
 
 def test_concurrent_steps_suspend_and_do_not_release_the_key() -> None:

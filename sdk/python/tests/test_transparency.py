@@ -16,7 +16,7 @@ SEED = int(os.environ.get("SEED", "2"))
 ROUNDS = 60
 HEADERS = [("location", "/there"), ("set-cookie", "a=1"), ("set-cookie", "b=2"), ("x-own", "1, 2"), ("etag", '"e"')]
 # Servers add the last two on their own.
-IGNORED = ("idempotency-", "holdfast-", "date", "content-length")
+IGNORED = ("idempotency-", "holdfast-", "stripe-should-retry", "date", "content-length")
 
 
 def random_script(chance: random.Random) -> Script:

@@ -13,7 +13,7 @@ from support import PACKAGE
 
 import holdfast_client as hf
 from holdfast_client import keys
-from holdfast_client._http import admission, envelopes, problems, webhooks
+from holdfast_client._http import admission, callers, envelopes, grpc_web, problems
 from holdfast_client._http.rules import UNKNOWN_CONTRACT, EffectiveRules
 from holdfast_client._saga.attempt import as_async
 
@@ -36,8 +36,11 @@ def rules_of(fields: Json) -> EffectiveRules:
     severity = given.pop("severity")
     webhook = given.pop("webhook", None)
     hours = {"critical": 168, "high": 72, "medium": 24, "low": 1}[severity]
-    on_lapse = given.pop("on_lapse", "hold" if severity == "critical" else "regrant")
-    contract = dataclasses.replace(UNKNOWN_CONTRACT, on_lapse=on_lapse, retention=hours * 3600)
+    by_default = severity == "high" and "on_lapse" not in given
+    on_lapse = given.pop("on_lapse", "hold" if severity in ("critical", "high") else "regrant")
+    contract = dataclasses.replace(
+        UNKNOWN_CONTRACT, on_lapse=on_lapse, hold_by_default=by_default, retention=hours * 3600
+    )
     return EffectiveRules(hf.Rules(**given), contract, webhook)
 
 
@@ -176,34 +179,26 @@ def test_admission(case: Json) -> None:
 def test_endings(case: Json) -> None:
     rules = rules_of(case["rules"])
     for status in range(100, 600):
-        disposition = rules.disposition(status)
-        has_failed = disposition == "released" and rules.is_failure(status) and not rules.given.on_failure
-        assert any(first <= status <= last for first, last in case["failed" if has_failed else disposition]), status
+        ending = rules.ending(status, has_retry_after=case["retry_after"], has_credentials=case["credentials"])
+        assert any(first <= status <= last for first, last in case[ending]), status
 
 
-@each("receivers", "marks")
-def test_marks_of_receivers(case: Json) -> None:
-    head = admission.Head("POST", case["path"] + "?try=2", [("host", case["host"])])
-    assert hf.Webhook(case["sender"], case["secrets"]).mark(head, case["key"]).hex() == case["mark"]
+def test_statuses_of_grpc() -> None:
+    assert list(grpc_web.HTTP_STATUSES) == vectors("endings")["grpc_statuses"]
 
 
-@each("receivers", "comparisons")
-def test_comparisons_of_receivers(case: Json) -> None:
-    assert webhooks.compare_marks(bytes.fromhex(case["mine"]), bytes.fromhex(case["theirs"])) == case["result"]
+@pytest.mark.parametrize("kind", ["secret", "identity", "neutral"])
+def test_kinds_of_headers(kind: str) -> None:
+    assert [name for name in vectors("callers")[kind] if callers.kind(name) != kind] == []
 
 
-@each("receivers", "keys")
-def test_keys_of_receivers(case: Json) -> None:
-    key = list(webhooks.Receiver(case["scope"], case["key"], b"").candidate_keys())[int(case["number"]) - 1]
-    assert (key, webhooks.owner_key(key)) == (case["scoped"], case["owner"])
-
-
-@each("statuses", "cases")
-def test_dispositions(case: Json) -> None:
-    rules = rules_of(case["rules"])
-    ranges = [(name, span) for name in ("stored", "released", "lapses") for span in case[name]]
-    expected = {status: name for name, (first, last) in ranges for status in range(first, last + 1)}
-    assert {status: rules.disposition(status) for status in range(100, 600)} == expected
+@each("callers", "cases")
+def test_callers(case: Json) -> None:
+    headers = [(name, value) for name, value in case["headers"]]
+    host, credentials = callers.host_name(headers), callers.credentials(headers)
+    assert bool(credentials) == case["has_credentials"]
+    assert callers.digest(case["key"], host, credentials).hex() == case["caller"]
+    assert callers.digest(case["key"], host, ()).hex() == case["of_webhook"]
 
 
 def refusal_of(code: str, values: Json) -> problems.Refusal:
@@ -220,6 +215,7 @@ def refusal_of(code: str, values: Json) -> problems.Refusal:
         "request-timeout": lambda: problems.request_timeout(values["limit_ms"] / 1000),
         "store-unavailable": lambda: problems.store_unavailable(values["detail"], after),
         "store-refused": lambda: problems.store_refused(values["detail"]),
+        "handler-failed": problems.handler_failed,
         "replay-unavailable": lambda: problems.replay_unavailable(envelopes.Outcome(**values)),
     }
     constants = {value.code: value for value in vars(problems).values() if isinstance(value, problems.Refusal)}

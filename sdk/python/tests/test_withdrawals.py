@@ -21,11 +21,11 @@ def test_a_program_that_executes_after_a_failed_reserve_has_its_retry_flagged(st
     with support.server(lose_grants) as proxy, Client(proxy, tenant=support.new_name()) as client:
         try:
             # A withdrawal would come after one second.
-            client.reserve("k", REQUEST, lease=2)
+            client.reserve("k", REQUEST, lease=2, repeatable=True)
         except StoreError:
             effects.append("unprotected")
         eventually(lambda: state_of(client, "k") != "held")
-        retry = client.reserve("k", REQUEST)
+        retry = client.reserve("k", REQUEST, repeatable=True)
         assert isinstance(retry, Grant)
         assert (effects, retry.possible_duplicate) == (["unprotected"], True)
 

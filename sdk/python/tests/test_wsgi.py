@@ -96,7 +96,8 @@ def test_a_body_is_passed_on_from_the_chunk_that_ends_its_silence(client: Client
     environ = werkzeug.test.create_environ(method="POST", headers={"idempotency-key": "k"})
     body: Any = IdempotencyMiddleware(slow, client, buffer_idle_timeout=timeout)(environ, Mock())
     with contextlib.closing(body):
-        assert (next(iter(body)), state_of(client, "k")) == (sent, "completed")
+        assert (next(iter(body)), state_of(client, "k")) == (sent, "held")
+        assert (sent + b"".join(body), state_of(client, "k")) == (b"123", "completed")
 
 
 def test_the_head_can_be_replaced_until_the_first_byte(client: Client) -> None:
@@ -113,11 +114,15 @@ def test_the_head_can_be_replaced_until_the_first_byte(client: Client) -> None:
         return failing(start)
 
     response = post(IdempotencyMiddleware(app, client))
-    assert (response.status_code, response.text, response.headers["idempotency-status"]) == (500, "failed", "unknown")
+    assert (response.status_code, response.text, response.headers["idempotency-status"]) == (500, "failed", "executed")
 
 
 def test_a_long_response_that_is_never_read_is_recorded_and_frees_its_slot(client: Client) -> None:
-    app = IdempotencyMiddleware(generator, client, rules=Rules(max_response_bytes=1), max_protected=1)
+    def download(_: Any, start: Any) -> list[bytes]:
+        start("200 OK", [*TEXT, ("Content-Length", "2")])
+        return [b"1", b"2"]
+
+    app = IdempotencyMiddleware(download, client, rules=Rules(max_response_bytes=1), max_protected=1)
     environ = werkzeug.test.create_environ(method="POST", headers={"idempotency-key": "k"}, data=b"one\ntwo")
     body: Any = app(environ, Mock())
     assert state_of(client, "k") == "held"
@@ -126,7 +131,7 @@ def test_a_long_response_that_is_never_read_is_recorded_and_frees_its_slot(clien
     assert app.settle(0)
 
 
-def test_an_exception_reaches_the_server_and_the_key_lapses(client: Client) -> None:
+def test_an_exception_reaches_the_server_when_it_is_stored(client: Client) -> None:
     executions: list[Any] = []
 
     def broken(*_: Any) -> list[bytes]:
@@ -136,7 +141,7 @@ def test_an_exception_reaches_the_server_and_the_key_lapses(client: Client) -> N
     app = IdempotencyMiddleware(broken, client)
     with pytest.raises(ZeroDivisionError):
         post(app)
-    assert (state_of(client, "k"), app.settle(0)) == ("held", True)
+    assert (state_of(client, "k"), app.settle(0)) == ("completed", True)
     assert executions[0].is_finished
 
 

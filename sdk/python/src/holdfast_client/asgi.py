@@ -146,14 +146,7 @@ class IdempotencyMiddleware:
                 await self._execute(decision, scope, incoming, caller)
 
     async def _execute(self, attempt: Attempt, scope: Scope, incoming: Incoming, caller: Caller) -> None:
-        outgoing = Outgoing(
-            attempt,
-            scope,
-            caller,
-            incoming.shows_disconnect,
-            lambda: caller.is_gone or incoming.is_caller_gone(),
-            self.app,
-        )
+        outgoing = Outgoing(attempt, scope, caller, incoming, self.app)
         with bound(EXECUTION, attempt.execution), bound(STEP, None):
             try:
                 if offered := scope.get("extensions"):

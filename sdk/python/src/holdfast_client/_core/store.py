@@ -212,8 +212,7 @@ class Store:
         answer = await self.caller.call(
             call, lambda fields: known[0] if known and not fields else wire.contract(fields)
         )
-        is_home = answer.value.on_lapse == "hold" and not answer.value.hold_by_default
-        is_local = answer.value.consistency == "local" and not is_home
+        is_local = answer.value.consistency == "local" and answer.value.on_lapse != "hold"
         self._local_endpoints.record(tenant, endpoint, is_local=is_local)
         return answer.value, answer.reply.headers.get("etag", call.etag)
 

@@ -92,6 +92,7 @@ class Incoming(_Reader):
         self.request = ProtectedRequest(admitted, on_evict=self._wake.cancel)
         self.shows_disconnect = asyncio.Event()
         """Until the response has begun, the application does not learn of a disconnect, and so does not stop."""
+        self.has_shown_disconnect = False
 
     async def fill(self) -> None:
         await self._fill(self.request)
@@ -108,7 +109,9 @@ class Incoming(_Reader):
         if not self.request.is_whole:
             return await self._receive_rest()
         await self.shows_disconnect.wait()
-        return await asyncio.shield(self._ask())
+        message = await asyncio.shield(self._ask())
+        self.has_shown_disconnect = message["type"] == "http.disconnect"
+        return message
 
     async def read_rest(self, timeout: float) -> None:
         """Reads the body for its digest, in place of the application."""

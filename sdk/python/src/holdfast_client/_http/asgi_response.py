@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from .._core.runtime import Cancel
 from ..model import Headers
@@ -14,6 +14,9 @@ from .attempt import Attempt
 from .envelopes import content_length
 from .exceptions import is_answer
 from .recorder import RETURN_TIMEOUT, Opening, Recorder
+
+if TYPE_CHECKING:
+    from .asgi_request import Incoming
 
 Message: TypeAlias = MutableMapping[str, Any]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
@@ -53,16 +56,8 @@ class Caller:
 class Outgoing:
     """The application calls `send`, and the adapter always calls `close`."""
 
-    def __init__(
-        self,
-        attempt: Attempt,
-        scope: Message,
-        caller: Caller,
-        opened: asyncio.Event,
-        is_caller_gone: Callable[[], bool],
-        app: object,
-    ) -> None:
-        self._is_caller_gone = is_caller_gone
+    def __init__(self, attempt: Attempt, scope: Message, caller: Caller, incoming: Incoming, app: object) -> None:
+        self._incoming = incoming
         self._app = app
         self._may_be_broken = False
         """`BaseHTTPMiddleware` ends a body that has broken off as if it were whole, and only then raises."""
@@ -71,7 +66,7 @@ class Outgoing:
         self._shared = attempt.endpoint.shared
         self._scope = scope
         self._caller = caller
-        self._opened = opened
+        self._opened = incoming.shows_disconnect
         self._is_complete = False
         self._last: Message | None = None
         """The end of the body, while it waits for FastAPI's dependencies, or for the exception that may follow it."""
@@ -115,7 +110,8 @@ class Outgoing:
                 if has_failed and self._last and self._may_be_broken:
                     await self._open(await self._recorder.end())
                 await self._write_last()
-                await self._open(await self._recorder.end(is_caller_gone=self._is_caller_gone() and not has_failed))
+                is_gone = self._caller.is_gone or self._incoming.is_caller_gone()
+                await self._open(await self._recorder.end(is_caller_gone=is_gone and not has_failed))
         finally:
             await self._recorder.close(is_caller_gone=False)
 
@@ -152,14 +148,14 @@ class Outgoing:
 
     async def _write_last(self) -> None:
         last, self._last = self._last, None
-        if last and self._may_be_broken and self._opened.is_set() and self._is_caller_gone():
-            # The disconnect may have cancelled the handler.
-            await self._recorder.end()
-        elif last:
+        if last:
             await self._write(last)
 
     async def _write(self, message: Message) -> None:
         passes = self._opened.is_set() and not self._is_complete
+        if self._incoming.has_shown_disconnect and not message.get("more_body"):
+            # An application that knows that its caller has left may end the body without the rest of its work.
+            await self._recorder.end(is_caller_gone=True)
         await self._open(await self._recorder.write(message.get("body", b""), is_last=not message.get("more_body")))
         if passes:
             await self._caller.send(message)

@@ -22,7 +22,7 @@ from .unanswered import UNANSWERED, OpenKey, Sent
 _MAX_HOSTS = 1024
 _RETRIED_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 # They refuse the caller before the key is looked at, so they say nothing about an earlier send.
-_REFUSES_CALLER = (401, 403, 407)
+_REFUSES_CALLER = (401, 403, 407, 429)
 _CONFLICTS = (409, 423)
 _SAME_STEP = (
     "a second call would get the key of the first, and so its response, without being executed: "

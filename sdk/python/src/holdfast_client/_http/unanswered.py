@@ -14,7 +14,7 @@ from .envelopes import header
 
 _MAX_REQUESTS = 256
 # Seconds. A later equal request is no retry: without a limit, a periodic one would get a stored failure for days.
-_MAX_AGE = 900.0
+_MAX_AGE = 600.0
 _BOUNDARY = re.compile(r'multipart/.*;\s*boundary="?([^";]+)', re.IGNORECASE)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
+from .._core.jobs import is_pending
 from .._core.runtime import log
 from .._http import problems
 from ..errors import NotNow, Refused, StoreError
@@ -184,7 +185,8 @@ class SagaAttempt:
             if last.undo:
                 try:
                     with self._execution.step(f"undo:{last.name}") as step:
-                        await last.undo(step, json.loads(last.result))
+                        if is_pending(await last.undo(step, json.loads(last.result))):
+                            raise TypeError(f"the undo of {last.name!r} returned work that has not finished")
                 except Refused:
                     log.error("an undo was refused: saga=%s step=%s", self._checkpoint_name, last.name)
                     members = {"standing": [completed.name for completed in standing]}
