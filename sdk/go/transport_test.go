@@ -2,6 +2,7 @@ package holdfast
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,7 +29,7 @@ type scriptedBase struct {
 
 func (b *scriptedBase) RoundTrip(r *http.Request) (*http.Response, error) {
 	answer := b.answers[min(len(b.keys), len(b.answers)-1)]
-	b.keys, b.bodies = append(b.keys, r.Header.Get(keyHeader)), append(b.bodies, string(check.Must(io.ReadAll(r.Body))))
+	b.keys, b.bodies = append(b.keys, r.Header.Get(keyHeader)), append(b.bodies, string(check.Must(io.ReadAll(cmp.Or[io.ReadCloser](r.Body, http.NoBody)))))
 	if err, ok := answer.(error); ok {
 		return nil, err
 	}

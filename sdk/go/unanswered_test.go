@@ -85,7 +85,7 @@ func TestASecondUnnamedCallIsSentOnlyAfterAFailure(t *testing.T) {
 			base, ctx := &scriptedBase{answers: c.answers}, (&Execution{Attempt: Attempt{Key: "k"}}).attach(t.Context())
 			transport := &Transport{Base: base, Attempts: 1}
 			for range 4 {
-				send(ctx, transport, "POST", strings.NewReader("7"))
+				(&http.Client{Transport: transport}).Do(check.Must(http.NewRequestWithContext(ctx, "POST", "http://bank.example/", strings.NewReader("7"))))
 			}
 			check.Equal(t, len(base.keys), c.sends)
 			for range 2 {

@@ -52,7 +52,7 @@ func TestOnlyNotNowLeavesTheRetryUnflagged(t *testing.T) {
 	for key, end := range endings {
 		func() {
 			defer func() { check.Equal(t, recover() != nil, key == "panic") }()
-			op := holdfast.Operation{Key: key, Request: 7, Lease: 3 * time.Second}
+			op := holdfast.Operation{Key: key, Request: 7, Lease: 3 * time.Second, Repeatable: true}
 			_, err := client.Do(t.Context(), op, func(context.Context, *holdfast.Execution) (holdfast.Response, error) {
 				return holdfast.Response{}, end()
 			})
@@ -60,7 +60,7 @@ func TestOnlyNotNowLeavesTheRetryUnflagged(t *testing.T) {
 		}()
 	}
 	for key := range endings {
-		grant := check.Must(client.Reserve(t.Context(), holdfast.Operation{Key: key, Request: 7, Wait: check.Patience})).Grant
+		grant := check.Must(client.Reserve(t.Context(), holdfast.Operation{Key: key, Request: 7, Wait: check.Patience, Repeatable: true})).Grant
 		check.Equal(t, []any{key, grant.Number, grant.PossibleDuplicate}, []any{key, 2, key != "not-now"})
 	}
 }

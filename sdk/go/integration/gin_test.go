@@ -55,7 +55,7 @@ func TestAFailureInGinIsNeitherRepeatedNorSentAsASuccess(t *testing.T) {
 		"after the response":    {gin.HandlersChain{protect}, panicsLate, "500", "409 in-progress"},
 		"under gzip":            {gin.HandlersChain{compress, protect}, panics, "500 executed", "500 replayed handler-failed"},
 		"late under gzip":       {gin.HandlersChain{compress, protect}, panicsLate, "500", "409 in-progress"},
-		"with gzip inside":      {gin.HandlersChain{protect, compress}, panics, "500 executed", "500 replayed handler-failed"},
+		"with gzip inside":      {gin.HandlersChain{protect, compress}, panics, "500", "409 in-progress"},
 		"mounted twice":         {gin.HandlersChain{protect, protect}, panicsLate, "500", "409 in-progress"},
 		"error rendered late":   {gin.HandlersChain{renderGinErrors, protect}, addsError, "502 executed failed", "500 replayed handler-failed"},
 		"error rendered inside": {gin.HandlersChain{protect, renderGinErrors}, addsError, "502 executed failed", "502 replayed failed"},

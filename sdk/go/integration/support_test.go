@@ -39,6 +39,7 @@ severity = "critical"
 
 [policy.regranted]
 endpoints = ["POST /regranted"]
+severity = "high"
 on_lapse = "regrant"
 
 [policy.open]

@@ -43,7 +43,7 @@ func observe(client *http.Client, address, key string) (o observation) {
 	body, err := io.ReadAll(response.Body)
 	o = observation{o.Hints, response.StatusCode, response.Header.Get("Idempotency-Status"), response.Header, response.Trailer, err != nil, string(body)}
 	maps.DeleteFunc(o.Header, func(name string, _ []string) bool {
-		return strings.HasPrefix(name, "Idempoten") || name == "Holdfast-Epoch" || name == "Date"
+		return strings.HasPrefix(name, "Idempoten") || name == "Holdfast-Epoch" || name == "Stripe-Should-Retry" || name == "Date"
 	})
 	return o
 }

@@ -50,6 +50,7 @@ func (u upload) cut() string {
 func wholeUpload(address string) *http.Request {
 	r := check.Must(http.NewRequest("POST", address, strings.NewReader(file)))
 	r.Header.Set("Idempotency-Key", "k")
+	r.Host = "shop"
 	return r
 }
 
@@ -167,7 +168,7 @@ func TestABrokenBodyIsObservedAsAFailure(t *testing.T) {
 	events := make(chan holdfast.Event, 1)
 	options := holdfast.Options{Stage: holdfast.StageObserve, MaxRequestBytes: comparedBytes, OnVerdict: func(e holdfast.Event) { events <- e }}
 	check.Equal(t, beginUpload(t, serve(t, protection(store.Client(t), options).Handler(importer(400)))).cut(), "400")
-	check.Equal(t, check.Receive(t, events).Verdict, holdfast.Released)
+	check.Equal(t, check.Receive(t, events).Verdict, holdfast.Unknown)
 }
 
 // Otherwise its retry would run, and the rest of the first body would then have a second effect without a flag.
@@ -196,6 +197,6 @@ func TestTheReadTimeoutOfTheServerEndsAStalledUpload(t *testing.T) {
 	impatient.Config.ReadTimeout = 2 * time.Second
 	impatient.Start()
 	defer impatient.Close()
-	check.Equal(t, beginUpload(t, impatient.URL).answer(), "400 released")
-	check.Equal(t, send(wholeUpload(serve(t, protected))), "200 executed flagged: true")
+	check.Equal(t, beginUpload(t, impatient.URL).answer(), "400 unknown")
+	check.Equal(t, send(wholeUpload(serve(t, protected))), "409 outcome-unknown")
 }

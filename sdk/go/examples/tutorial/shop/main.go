@@ -26,7 +26,7 @@ func charge(w http.ResponseWriter, r *http.Request) {
 	charge := bank.Request{Reference: execution.Key, Token: execution.Fencing.String(), Cents: order.Cents}
 	answer, err := bank.Post("/charges", charge)
 	if err != nil {
-		// Every failure becomes a 500, which holds the key. The bank's 409 or 429 would release it.
+		// The bank may have charged, so a retry gets this 500 too, and does not run.
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
