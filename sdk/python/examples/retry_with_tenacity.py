@@ -9,7 +9,7 @@ from holdfast_client import current_execution
 
 
 def charge(payments: httpx.Client, cents: int) -> httpx.Response:
-    # The transport sees each try as a new call. With a key of its own for each, a timeout would charge twice.
+    # The transport recognizes a retry only by an equal request. With its own key, a try may also have a new token.
     execution = current_execution()
     key = execution.child("charge") if execution else str(uuid.uuid4())
 

@@ -11,7 +11,7 @@ import venv
 from pathlib import Path
 
 import pytest
-from support import GUIDES, LIMIT, PACKAGE, background, dev, eventually, free_port
+from support import GUIDES, LIMIT, PACKAGE, background, eventually, free_port
 
 SHARED_PAGES = ["../consumers.md", "../outgoing.md", "../sagas.md"]
 PAGES = [*(page.name for page in sorted(GUIDES.iterdir()) if "```console" in page.read_text()), *SHARED_PAGES]
@@ -108,12 +108,8 @@ def run_the_guide_to_tests(store: str, folder: Path) -> str:
 
 def test_the_guide_to_tests_passes_twice_on_a_running_store(store: str, tmp_path: Path) -> None:
     for _ in range(2):
-        assert "asks_the_bank PASSED" in run_the_guide_to_tests(store, tmp_path)
-
-
-def test_the_guide_to_tests_passes_on_a_store_that_holds_keys(tmp_path: Path) -> None:
-    with dev(tmp_path, "--severity", "critical") as store:
-        assert "is_held PASSED" in run_the_guide_to_tests(store, tmp_path)
+        output = run_the_guide_to_tests(store, tmp_path)
+        assert ("asks_the_bank PASSED" in output, "is_held PASSED" in output) == (True, True)
 
 
 def test_the_wheel_works_in_an_empty_environment(wheel: Path, store: str, tmp_path: Path) -> None:

@@ -153,7 +153,7 @@ def test_a_route_is_added_beside_a_catch_all_route(service: Service, catch_all: 
 
 
 def test_mishandled_events_run_once_more(service: Service, store: str, tmp_path: Path) -> None:
-    live = service.gateway(block("webhooks.md", "Webhooks", "toml"), "shop")
+    live = service.gateway(block("webhooks.md", "Webhooks", "toml") + REPEATABLE, "shop")
     service.failing = {"failed"}
     for event in ("good", "lost1", "lost2", "failed"):
         service.send(live, event, "/hooks/stripe")
@@ -162,7 +162,7 @@ def test_mishandled_events_run_once_more(service: Service, store: str, tmp_path:
     exported = ("failed", "lost1", "lost2", "pending")
     for event in exported:
         (tmp_path / f"events/{event}.json").write_text(json.dumps({"id": event}))
-    private = service.start(block("webhooks.md", "Run events again", "toml").replace(":8099", ":0"))
+    private = service.start(block("webhooks.md", "Run events again", "toml").replace(":8099", ":0") + REPEATABLE)
     loop = block("webhooks.md", "Run events again", "sh").replace("127.0.0.1:8099", private)
 
     service.failing = {"lost2"}

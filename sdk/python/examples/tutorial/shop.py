@@ -30,9 +30,9 @@ app.add_middleware(IdempotencyMiddleware, client=AsyncClient("127.0.0.1:7400"), 
 
 @app.post("/charges", status_code=201)
 async def charge(order: Order) -> dict[str, str]:
-    """Every failure of the bank becomes a 500, which holds the key."""
+    """A failure of the bank becomes a 500, which a retry gets too."""
     execution = current_execution()
-    assert execution, "the policy requires a key"
+    assert execution, "a charge needs a key"
     charge = {"reference": execution.key, "token": str(execution.fencing), "cents": order.cents}
     return (await bank.post("/charges", json=charge)).raise_for_status().json()
 
