@@ -91,7 +91,7 @@ func (r rules) storesPanic(isCall bool) bool {
 // dispositionOfUnknownEffect is that of a failure which OnFailure does not vouch for. It never releases the key.
 func (r rules) dispositionOfUnknownEffect() Disposition {
 	switch {
-	case r.OnFailure == Lapse:
+	case r.OnFailure == Lapse, r.OnFailure == ByOutcome && !r.regrants():
 		return Lapse
 	case r.regrants():
 		return lapseNow

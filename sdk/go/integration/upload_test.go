@@ -80,7 +80,7 @@ func TestTheResponseToABrokenBody(t *testing.T) {
 		"does not release by status":    {handler: importer(429), first: "429 released", retry: flagged},
 		"does not release by OnFailure": {holdfast.Options{OnFailure: holdfast.Release}, "", importer(400), "400 released", flagged},
 		"is not stored for Stripe":      {holdfast.Options{Profile: holdfast.ProfileStripe}, "", importer(500), "500 released", flagged},
-		"is held under hold":            {holdfast.Options{}, "/held", importer(400), "400 unknown", "409 outcome-unknown"},
+		"lapses under hold":             {holdfast.Options{Wait: -1}, "/held", importer(400), "400 unknown", "409 in-progress"},
 		"is held in spite of OnFailure": {holdfast.Options{OnFailure: holdfast.Release}, "/held", importer(400), "400 unknown", "409 outcome-unknown"},
 		"is stored if the handler says so": {handler: func(w http.ResponseWriter, r *http.Request) {
 			holdfast.FromContext(r.Context()).SetDisposition(holdfast.Store)
@@ -191,12 +191,12 @@ func TestAPausedUploadKeepsItsLease(t *testing.T) {
 
 func TestTheReadTimeoutOfTheServerEndsAStalledUpload(t *testing.T) {
 	t.Parallel()
-	options := holdfast.Options{MaxRequestBytes: comparedBytes, Lease: time.Hour}
+	options := holdfast.Options{MaxRequestBytes: comparedBytes, Lease: time.Hour, Repeatable: true}
 	protected := protection(store.Client(t), options).Handler(importer(400))
 	impatient := httptest.NewUnstartedServer(protected)
 	impatient.Config.ReadTimeout = 2 * time.Second
 	impatient.Start()
 	defer impatient.Close()
-	check.Equal(t, beginUpload(t, impatient.URL).answer(), "400 unknown")
-	check.Equal(t, send(wholeUpload(serve(t, protected))), "409 outcome-unknown")
+	check.Equal(t, beginUpload(t, impatient.URL).answer(), "400 released")
+	check.Equal(t, send(wholeUpload(serve(t, protected))), "200 executed flagged: true")
 }
