@@ -42,9 +42,9 @@ class ClientTest {
     }
 
     @Test
-    void anExceptionFlagsTheNextAttemptWhichGetsTheCheckpoint(HoldfastClient client) throws Exception {
+    void anExceptionFlagsTheNextRepeatableAttemptWhichGetsTheCheckpoint(HoldfastClient client) throws Exception {
         var first = new AtomicReference<Execution>();
-        assertThatThrownBy(() -> client.run(job("a"), execution -> {
+        assertThatThrownBy(() -> client.run(job("a").withRepeatable(true), execution -> {
                     first.set(Execution.current().orElseThrow());
                     execution.checkpoint(new Checkpoint("charged", new byte[] {7}));
                     throw new IOException("of the effect");
@@ -52,7 +52,7 @@ class ClientTest {
                 .hasMessage("of the effect");
         assertThat(Execution.current()).isEmpty();
         Jobs.expire(client, first.get());
-        Result result = client.run(job("a"), execution -> {
+        Result result = client.run(job("a").withRepeatable(true), execution -> {
             assertThat(execution.isPossibleDuplicate()).isTrue();
             assertThat(execution.fencingToken()).isGreaterThan(first.get().fencingToken());
             assertThat(execution.previousCheckpoint().orElseThrow().data()).containsExactly(7);

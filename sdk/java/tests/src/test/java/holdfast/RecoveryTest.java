@@ -65,7 +65,7 @@ class RecoveryTest {
         List<String> paid = IntStream.range(0, 101).mapToObj(n -> "paid&" + n).toList();
         paid.forEach(key -> client.run(CHARGE.withKey(key), execution -> PAID));
         crash(CHARGE);
-        crash(job("other").withEndpoint("a&b"));
+        crash(job("other").withEndpoint("a&b").withRepeatable(true));
         assertThat(client.listKeys(COMPLETED, null))
                 .extracting(KeySummary::key)
                 .containsExactlyInAnyOrderElementsOf(paid);

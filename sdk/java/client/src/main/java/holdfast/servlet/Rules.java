@@ -83,7 +83,8 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
      * For a failure that {@link OnFailure} does not vouch for, as of an importer whose body broke. It never releases.
      */
     Ending endingOfUnknownEffect() {
-        return options.onFailure == OnFailure.LAPSE ? Ending.LAPSES : Ending.FAILED;
+        boolean waits = options.onFailure == OnFailure.LAPSE || (options.onFailure == OnFailure.POLICY && !regrants());
+        return waits ? Ending.LAPSES : Ending.FAILED;
     }
 
     boolean stores(Header header) {

@@ -258,7 +258,7 @@ class HttpVectorsTest {
                 : v.get("on_failure").constant(OnFailure.class);
         options.answersLocked = "locked".equals(text(v, "in_flight"));
         String severity = Objects.requireNonNullElse(text(v, "severity"), "high");
-        options.isRepeatable = v.get("repeatable").bool();
+        options.isRepeatable = Boolean.TRUE.equals(v.get("repeatable").value());
         Contract.OnLapse onLapse = v.get("on_lapse").isNull()
                 ? Map.of("critical", Contract.OnLapse.HOLD, "high", Contract.OnLapse.DEFAULT)
                         .getOrDefault(severity, Contract.OnLapse.REGRANT)

@@ -93,7 +93,7 @@ class UploadTest {
         "/listener, DEFAULT, POLICY"
     })
     void theRetryOfABrokenBodyRunsFlagged(String path, Profile profile, OnFailure onFailure) throws Exception {
-        filter.profile(profile).onFailure(onFailure).lease(Duration.ofHours(1));
+        filter.repeatable().profile(profile).onFailure(onFailure).lease(Duration.ofHours(1));
         try (var service = serve(this::importAll)) {
             breakOff(service, path);
             Envelope retry = service.post(path, key, new byte[LENGTH], "content-type", Upload.TYPE);
@@ -113,7 +113,7 @@ class UploadTest {
     void theStageObserveReportsTheSameEnding() throws Exception {
         filter.stage(Stage.OBSERVE);
         try (var service = serve(this::importAll)) {
-            assertThat(breakOff(service, "/blocking")).isEqualTo("observed-released");
+            assertThat(breakOff(service, "/blocking")).isEqualTo("observed-unknown");
         }
     }
 

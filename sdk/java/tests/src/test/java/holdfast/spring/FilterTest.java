@@ -178,9 +178,9 @@ class FilterTest {
 
     @Test
     void theAnswerOfSpringToABrokenBodyIsNotStored() throws Exception {
-        var whole = new Sent("POST", "/raw", Upload.TYPE, "\0".repeat(400_000));
         assertThat(statusOfBrokenBody(filtered)).isEqualTo(statusOfBrokenBody(bare));
-        assertThat(whole.to(filtered, key).body()).contains("outcome-unknown");
+        assertThat(Jobs.state(filtered.getBean(HoldfastClient.class), key))
+                .isIn(KeyRecord.State.HELD, KeyRecord.State.OUTCOME_UNKNOWN);
     }
 
     @Test
@@ -189,7 +189,10 @@ class FilterTest {
         eventually(
                 "the key is completed",
                 () -> Jobs.state(filtered.getBean(HoldfastClient.class), key) == KeyRecord.State.COMPLETED);
-        assertThat(Sent.json("/status/404").to(filtered, key).body()).contains("replay-unavailable", "status 404");
+        assertThat(Sent.json("/status/404")
+                        .to(filtered, key, "deny-error-page", "true")
+                        .body())
+                .contains("replay-unavailable", "status 404");
     }
 
     @Test

@@ -16,7 +16,7 @@ public final class Upload implements AutoCloseable {
     public Upload(int port, String path, String key, int length, int first) throws IOException {
         socket = new Socket(InetAddress.getLoopbackAddress(), port);
         socket.setSoTimeout((int) Waiting.LIMIT.toMillis());
-        String head = "POST " + path + " HTTP/1.1\r\nhost: shop\r\nconnection: close\r\nidempotency-key: " + key
+        String head = "POST " + path + " HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nidempotency-key: " + key
                 + "\r\ncontent-type: " + TYPE + "\r\ncontent-length: " + length + "\r\n\r\n";
         socket.getOutputStream().write((head + "\0".repeat(first)).getBytes(ISO_8859_1));
     }
