@@ -57,20 +57,20 @@ class Outgoing:
     """The application calls `send`, and the adapter always calls `close`."""
 
     def __init__(self, attempt: Attempt, scope: Message, caller: Caller, incoming: Incoming, app: object) -> None:
-        self._incoming = incoming
-        self._app = app
-        self._may_be_broken = False
-        """`BaseHTTPMiddleware` ends a body that has broken off as if it were whole, and only then raises."""
         self._attempt = attempt
         self._recorder = Recorder(attempt)
         self._shared = attempt.endpoint.shared
         self._scope = scope
         self._caller = caller
+        self._incoming = incoming
+        self._app = app
         self._opened = incoming.shows_disconnect
         self._is_complete = False
         self._last: Message | None = None
         """The end of the body, while it waits for FastAPI's dependencies, or for the exception that may follow it."""
         self._is_in_teardown = False
+        self._may_be_broken = False
+        """`BaseHTTPMiddleware` ends a body that has broken off as if it were whole, and only then raises."""
         self._lock = asyncio.Lock()
         self._cancel_timer: Cancel = lambda: None
 
@@ -88,7 +88,8 @@ class Outgoing:
                 self._attempt.note_cause(error)
                 self._attempt.has_raised = message["status"] == 500 and error is not None and not is_answer(error)
                 self._last, headers = None, decode(message)
-                self._may_be_broken = content_length(headers) is None and _has_base_http_middleware(self._app)
+                has_known_end = message["status"] in (204, 304) or content_length(headers) is not None
+                self._may_be_broken = not has_known_end and _has_base_http_middleware(self._app)
                 await self._open(await self._recorder.start(message["status"], headers, is_running=True))
             elif self._may_be_broken and not message.get("more_body"):
                 self._last = message
