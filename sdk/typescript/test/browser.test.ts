@@ -134,7 +134,7 @@ test("without Node.js, the response to a broken body is not stored either", asyn
         caller.signal.onabort = () => stream.error(new TypeError("cut"));
       },
     });
-    const handler = idempotency(client, { rules: { maxRequestBytes: 10 }, reportTraffic: false })((request) => {
+    const handler = idempotency(client, { rules: { maxRequestBytes: 10, repeatable: true }, reportTraffic: false })((request) => {
       caller.abort();
       return request.text().catch(() => new Response(null, { status: 400 }));
     });

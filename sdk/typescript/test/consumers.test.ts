@@ -68,7 +68,7 @@ test("a handler that threw is held, and its message is a dead letter that names 
   const next: Json = await client.consume("held", 1, never, { waitMs: 10_000 });
   assert.equal(shown(next), "dead_letter outcome_unknown");
   assert.match(next.error.message, /NotNow.*repeatable.*holdfast ctl key resolve/);
-  assert.equal(shown(await client.consume("not held", 1, () => Promise.reject(new NotNow()))), "later not_now");
+  assert.equal(shown(await client.consume("not-held", 1, () => Promise.reject(new NotNow()))), "later not_now");
 });
 
 test("a result that has yet to do its work is an error, and completes no key", async () => {
@@ -249,7 +249,7 @@ test("an argument whose data JSON does not show is an error that asks for payloa
     payload: ({ cents }) => cents,
   });
   assert.equal(await refund(new Refund(100)), 100);
-  await assert.rejects(refund(new Refund(999)), { reason: { outcome: "mismatch" } });
+  await assert.rejects(refund(new Refund(999)), /mismatch/);
 });
 
 test("the parent of a job does not get undefined for a large result", async () => {

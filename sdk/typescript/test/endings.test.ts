@@ -61,19 +61,23 @@ function slowCharge() {
 
 for (const [name, express] of Object.entries({ express4, express5 })) {
   describe(name, { concurrency: true }, () => {
-    const appOf = (limit: RequestHandler, handler: RequestHandler, leaseMs = LEASE_MS) => {
-      const protect = forExpress.idempotency(client, { rules: { leaseMs, waitMs: 0 } });
+    const appOf = (limit: RequestHandler, handler: RequestHandler, leaseMs = LEASE_MS, repeatable = true) => {
+      const protect = forExpress.idempotency(client, { rules: { leaseMs, repeatable, waitMs: 0 } });
       const app = express().set("env", "test").use(limit, protect, compression());
       return serve(createServer(app.post("/", handler).use(answerError)));
     };
 
     test("after connect-timeout the key is held while the handler runs, and retries get its response", async () => {
       const charge = slowCharge();
-      const address = await appOf(connectTimeout(TIMEOUT_MS), (_req, res, next) =>
-        charge
-          .run()
-          .then(() => void res.status(201).location("/1").json({ id: 1 }))
-          .catch(next),
+      const address = await appOf(
+        connectTimeout(TIMEOUT_MS),
+        (_req, res, next) =>
+          charge
+            .run()
+            .then(() => void res.status(201).location("/1").json({ id: 1 }))
+            .catch(next),
+        LEASE_MS,
+        false,
       );
       assert.equal(await charge.send(address), "503 unknown sorry");
       assert.ok(await charge.isExtended());
@@ -104,6 +108,21 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
       assert.deepEqual([await charge.send(address), charge.flags()], ["201 executed paid", [false, true]]);
     });
 
+    test("by default, a handler that outlives a failure does not run again, even after Retry-After", async () => {
+      for (const [headers, state] of [
+        [{}, "completed"],
+        [{ "retry-after": "1" }, "outcome_unknown"],
+      ] as const) {
+        const charge = slowCharge();
+        const handler: RequestHandler = (_req, res) => res.status(503).set(headers).send("slow") && charge.run();
+        const address = await appOf((_req, _res, next) => next(), handler, LEASE_MS, false);
+        assert.equal(await charge.send(address), "503 unknown slow");
+        charge.finish();
+        await eventually(async () => (await stateOf(charge.key)) === state);
+        assert.match(await charge.send(address), /handler-failed|outcome-unknown/);
+      }
+    });
+
     test("a handler with callbacks keeps its lease after connect-timeout, and a status is not guessed", async () => {
       const charge = slowCharge();
       const handler: RequestHandler = (_req, res, next) =>
@@ -124,7 +143,7 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
       const app = express().set("env", "test");
       app.post("/", protect, (_req, res, next) => next(res.writeHead(201) && new Error("broken")));
       await assert.rejects(fetch(`http://${await serve(createServer(app))}/`, initOf(key)), TypeError);
-      await eventually(async () => (await stateOf(key)) === "lapsed");
+      await eventually(async () => (await stateOf(key)) === "outcome_unknown");
     });
   });
 }
@@ -178,7 +197,7 @@ describe("a failure after a stored success is logged and counted", () => {
 test("Fastify: after handlerTimeout the key is held until the handler ends", async () => {
   const charge = slowCharge();
   const app = Fastify({ handlerTimeout: TIMEOUT_MS });
-  app.register(forFastify.idempotency(client, { rules: { leaseMs: LEASE_MS } }));
+  app.register(forFastify.idempotency(client, { rules: { leaseMs: LEASE_MS, repeatable: true } }));
   await app.post("/", () => charge.run().then(() => "paid")).ready();
   const address = await serve(app.server);
   assert.match(await charge.send(address), /^503 unknown .*FST_ERR_HANDLER_TIMEOUT/);
@@ -222,7 +241,9 @@ describe("Hono", { concurrency: true }, () => {
   test("a grant that comes after the timeout is released", async () => {
     const [charge, protect] = [slowCharge(), forHono.idempotency(client)];
     const app = new Hono().use(timeout(TIMEOUT_MS), protect);
-    const address = await serveHono(app.post("/", (c) => charge.run().then(() => c.text("later", 429))));
+    const address = await serveHono(
+      app.post("/", (c) => charge.run().then(() => c.text("later", 429, { "retry-after": "1" }))),
+    );
     for (const _send of [1, 2]) assert.equal(await charge.send(address), "504 null Gateway Timeout");
     charge.finish();
     assert.deepEqual([await protect.settle(), await stateOf(charge.key), charge.flags()], [0, "released", [false]]);
@@ -245,11 +266,11 @@ describe("Request to Response", () => {
     const response = await protect(() => new Response(body(), { status: 201 }))(requestOf(key));
     assert.equal(response.headers.get("idempotency-status"), "unknown");
     await assert.rejects(response.text(), /broken/);
-    await eventually(async () => (await stateOf(key)) === "lapsed");
+    await eventually(async () => (await stateOf(key)) === "outcome_unknown");
   });
 
   test("a response that cannot be copied reaches the server as it is", async () => {
-    const used = new Response("read", { status: 429 });
+    const used = new Response("read", { status: 415 });
     await used.text();
     assert.equal(await forWeb.idempotency(client)(() => used)(requestOf(newKey())), used);
   });
@@ -265,13 +286,15 @@ describe("Request to Response", () => {
       return order.push(`${body.lease_ms} ms`) && { outcome: "extended", lease_ms: body.lease_ms };
     });
     const scripted = new Client({ nodes: [node.address] });
-    const handler = forWeb.idempotency(scripted, { reportTraffic: false })(async (_request, isClean: boolean) => {
-      await extending.promise;
-      if (isClean) currentExecution()?.setDisposition("released");
-      // The answer follows a round trip, in which a cut that does not wait would arrive.
-      else setImmediate(() => scripted.lookup("default", "other").catch(answer.resolve));
-      return new Response("sorry", { status: 500 });
-    });
+    const handler = forWeb.idempotency(scripted, { reportTraffic: false, rules: { repeatable: true } })(
+      async (_request, isClean: boolean) => {
+        await extending.promise;
+        if (isClean) currentExecution()?.setDisposition("released");
+        // The answer follows a round trip, in which a cut that does not wait would arrive.
+        else setImmediate(() => scripted.lookup("default", "other").catch(answer.resolve));
+        return new Response("sorry", { status: 500 });
+      },
+    );
     assert.equal(await shown(await handler(requestOf("k"), false)), "500 released sorry");
     assert.equal(order.splice(0).join(), "45000 ms,50 ms");
     assert.equal(await shown(await handler(requestOf("k"), true)), "500 released sorry");

@@ -158,7 +158,7 @@ for (const isOuter of [true, false]) {
       return (await fetch(`http://${address}/?status=${status}`, init)).headers.getSetCookie();
     };
     const warnings = () => logs.filter((message) => message.includes("may lack a cookie")).length;
-    await cookies(429, randomUUID());
+    await cookies(415, randomUUID());
     assert.equal(warnings(), 0, "a response that is not stored has no replay");
     for (const key of [randomUUID(), randomUUID()]) {
       assert.deepEqual(await cookies(200, key), ["session=1; Path=/"]);

@@ -72,9 +72,10 @@ test("a key that another caller has completed does not run", async () => {
   const network = breakable();
   const post = serviceOf(await connected({ fetch: network.fetch }));
   const key = randomUUID();
-  assert.equal(await post(key, "{}", { authorization: "ada" }), "executed");
+  const postAs = (authorization: string) => post(key, "{}", { "idempotency-key": key, authorization });
+  assert.equal(await postAs("ada"), "executed");
   network.broken = /reserve/;
-  assert.deepEqual([await post(key, "{}", { authorization: "bob" }), await post(randomUUID())], [409, "unprotected"]);
+  assert.deepEqual([await postAs("bob"), await post(randomUUID())], [409, "unprotected"]);
 });
 
 test("a process without free files runs no key, over either transport", async () => {

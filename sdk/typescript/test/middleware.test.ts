@@ -96,8 +96,10 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
       }
     });
 
-    test("an exception lets the key lapse, also before an error handler, unless it follows the response", async () => {
-      const app = express().set("env", "test").use(forExpress.idempotency(client));
+    test("an exception lets a repeatable key lapse, also before an error handler, unless it follows the response", async () => {
+      const app = express()
+        .set("env", "test")
+        .use(forExpress.idempotency(client, { rules: { repeatable: true } }));
       app.use((req, res) => {
         if (req.get("answer")) res.send("done");
         throw new Error("broken");
@@ -223,7 +225,7 @@ describe("Request to Response", () => {
     const [key, verdicts] = [newKey(), [] as string[]];
     const protect = forWeb.idempotency(client, { onVerdict: ({ verdict }) => verdicts.push(verdict) });
     await assert.rejects(protect(() => Promise.reject(new Error("broken")))(requestOf(key)), /broken/);
-    assert.deepEqual([await protect.settle(), verdicts, (await recordOf(key))?.state], [0, ["died"], "held"]);
+    assert.deepEqual([await protect.settle(), verdicts, (await recordOf(key))?.state], [0, ["died"], "completed"]);
     const guarded = forWeb.idempotency(client, { tenant: () => Promise.reject(new Error("no session")) });
     await assert.rejects(guarded(() => assert.fail("executed"))(requestOf(newKey())), /no session/);
   });

@@ -18,12 +18,19 @@ test("no client, middleware, execution, event or error shows a credential", asyn
     const app = express().use(idempotency(client, { onVerdict: keep, reportTraffic: false }));
     app.post("/", (_req, res) => {
       keep(currentExecution());
-      res.sendStatus(429);
+      res.sendStatus(401);
     });
     const headers = { "idempotency-key": "k", authorization: "s3cret", cookie: "s3cret" };
     await fetch(`http://${await serve(app)}`, { method: "POST", headers });
     await client.lookup("shop", "k").catch(keep);
-    keep(client, idempotency(client, { webhook: { sender: "github", secrets: ["s3cret"] }, reportTraffic: false }));
+    keep(
+      client,
+      idempotency(client, {
+        endpoint: "github",
+        webhook: { sender: "github", secrets: ["s3cret"] },
+        reportTraffic: false,
+      }),
+    );
     const printed = inspect(seen, { depth: null, showHidden: true });
     assert.match(printed, /Execution.*HoldfastError/s);
     assert.doesNotMatch(printed, /s3cret/);

@@ -152,7 +152,7 @@ test("concurrent runs of a job have one effect, also beyond its lease", async ()
   );
 });
 
-test("NotNow releases a job's key, and any other exception lets it lapse", async () => {
+test("NotNow releases a job's key, and after any other exception it is held", async () => {
   const failing = (error: Error) => client.run("failing", null, () => Promise.reject(error), { leaseMs: 1000 });
   await assert.rejects(failing(new NotNow()), NotNow);
   assert.equal(await stateOf("failing"), "released");
@@ -161,7 +161,7 @@ test("NotNow releases a job's key, and any other exception lets it lapse", async
     NotNow,
   );
   await assert.rejects(failing(new Error("broken")), /broken/);
-  assert.equal((await client.run("failing", null, (execution) => execution.possibleDuplicate)).value, true);
+  await assert.rejects(failing(new Error("runs again")), /outcome_unknown/);
 });
 
 test("a result that is too large to store is not executed again", async () => {

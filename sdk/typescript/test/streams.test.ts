@@ -48,8 +48,8 @@ test("a stream that stops with its caller is held, also if a listener ends it", 
 test("a handler that goes on without its caller completes the key", async () => {
   const book = async (res: ServerResponse) => {
     await once(res, "close");
-    await client.lookup("default", "the booking");
-    await client.lookup("default", "the receipt");
+    await client.lookup("default", "booking");
+    await client.lookup("default", "receipt");
     res.end();
   };
   assert.equal(await endOf(book, true), "completed");

@@ -166,7 +166,8 @@ async function observe(address: string, more: object) {
     const digest = hex(sha256(Buffer.concat(await response.toArray())));
     // Whether the server for Hono has sent the head when a body fails depends on the timing.
     if (current.body.startsWith("fails") && response.statusMessage === "Internal Server Error") return "broken";
-    const isCompared = (name: string) => !/^(idempoten|holdfast-|date$|content-length$|transfer-encoding$)/.test(name);
+    const isCompared = (name: string) =>
+      !/^(idempoten|holdfast-|stripe-should-retry$|date$|content-length$|transfer-encoding$)/.test(name);
     return {
       status: `${response.statusCode} ${response.statusMessage}`,
       headers: Object.fromEntries(Object.entries(response.headers).filter(([name]) => isCompared(name))),

@@ -77,7 +77,7 @@ const parse: Handler = (read) =>
 /** Sends half of a body, and waits until the handler runs. */
 async function beginUpload(service: Service, handler: Handler, options: MiddlewareOptions<unknown> = {}) {
   const [key, executions, verdict] = [newKey(), [] as Execution[], deferred<string>()];
-  const rules = { maxRequestBytes: 1024, leaseMs: HOUR_MS, ...options.rules };
+  const rules = { maxRequestBytes: 1024, leaseMs: HOUR_MS, repeatable: true, ...options.rules };
   const address = await service({ ...options, rules, onVerdict: (event) => verdict.resolve(event.verdict) }, (read) => {
     executions.push(currentExecution() as Execution);
     return handler(read);
@@ -243,7 +243,7 @@ describe("uploads", { concurrency: true }, () => {
   test("HTTP/2 ends a broken body like a whole one, and its response is not stored", async () => {
     const [reading, verdict] = [deferred(), deferred<string>()];
     const protect = forFastify.idempotency(client, {
-      rules: { maxRequestBytes: 1024 },
+      rules: { maxRequestBytes: 1024, repeatable: true },
       onVerdict: (event) => verdict.resolve(event.verdict),
     });
     const app = Fastify({ http2: true }).register(protect);

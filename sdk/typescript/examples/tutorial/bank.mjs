@@ -8,7 +8,6 @@ export async function post(path, body) {
     body: JSON.stringify(body),
     signal: AbortSignal.timeout(60_000),
   });
-  // Express would answer with the `status` of an error. This one has none, so it becomes a 500, which holds the key.
   if (!response.ok) throw new Error(`the bank answers ${response.status}`);
   return response.json();
 }

@@ -36,7 +36,8 @@ export type LaterReason =
   | "handler_failed";
 
 /** Whatever a handler throws says nothing about its own key, not even the error of a job within it. */
-export function decisionAfterHandler(error: unknown, { chosen, holds }: Execution): Decision<never> {
+export function decisionAfterHandler(error: unknown, execution: Execution): Decision<never> {
+  const { chosen, holds } = execution;
   const isReleased = chosen?.disposition === "released";
   // No delivery runs a held key, so the message would block its partition or expire unseen.
   if (holds && !isReleased) return { action: "dead_letter", reason: "handler_failed", error };

@@ -91,9 +91,9 @@ export class UnansweredRequests {
 async function leavesOpen(response: Response, wasOpen: boolean): Promise<boolean> {
   const { status, headers } = response;
   if (headers.get("idempotency-outcome") === "unknown") return true;
-  if (status === 409 && headers.get("stripe-should-retry") === "false") return true;
-  // With its key, the request would get this refusal again after the caller was given the permission.
-  if (status === 401 || status === 403 || status === 407) return wasOpen;
+  if (status === 409 && headers.has("stripe-should-retry")) return true;
+  // These say nothing about an earlier send. Without one, the key would only bring the same refusal back.
+  if ([401, 403, 407, 429].includes(status)) return wasOpen;
   return !(await isFinal(response));
 }
 
