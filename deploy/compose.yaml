@@ -60,6 +60,7 @@ services:
 
   gateway:
     <<: *holdfast
+    stop_grace_period: 90s
     command: [gateway, --config, /etc/holdfast/gateway.toml]
     volumes: ["./compose/gateway.toml:/etc/holdfast/gateway.toml:ro,z"]
     ports: ["127.0.0.1:8080:8080"]

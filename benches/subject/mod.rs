@@ -16,7 +16,7 @@ pub(crate) fn endpoint() -> EndpointName {
 
 /// The fingerprint of the request.
 pub(crate) fn fingerprint() -> Fingerprint {
-    Fingerprint { version: 1, selection: 1, digest: [0x5a; 32].into() }
+    Fingerprint { version: 1, selection: 1, digest: [0x5a; 32].into(), owner: None }
 }
 
 /// The context of the log entry, at the stream position of [`TOKEN`].

@@ -68,6 +68,7 @@ pub async fn invoke(client: &Client, sent: OperationRequest<'_>) -> Result<Opera
                 lease_ms: Some(lease_ms),
                 wait_ms: None,
                 seen,
+                ..Default::default()
             })
             .await
             .and_then(reserved),
@@ -77,7 +78,7 @@ pub async fn invoke(client: &Client, sent: OperationRequest<'_>) -> Result<Opera
             .and_then(|answer| completed(&answer)),
         Call::Release { .. } => {
             use api::release_response::Outcome;
-            let answer = client.release(api::ReleaseRequest { tenant, key, token }).await?;
+            let answer = client.release(api::ReleaseRequest { tenant, key, token, ..Default::default() }).await?;
             let outcome = match &answer.outcome {
                 Some(Outcome::Released(_)) => OperationOutcome::Released,
                 Some(Outcome::StaleToken(_)) => OperationOutcome::StaleToken,
@@ -139,7 +140,7 @@ fn reserved(answer: api::ReserveResponse) -> Result<OperationResult, CallError> 
         Some(Outcome::OutcomeUnknown(_)) => OperationOutcome::OutcomeUnknown.into(),
         Some(Outcome::Limited(_)) => OperationOutcome::Refused.into(),
         Some(Outcome::InDoubt(_)) => OperationResult { is_in_doubt: true, ..OperationOutcome::Refused.into() },
-        Some(Outcome::Superseded(_) | Outcome::Expired(_)) | None => {
+        Some(Outcome::Superseded(_) | Outcome::Expired(_) | Outcome::OtherCaller(_)) | None => {
             return Err(unexpected_outcome(&answer));
         }
     };

@@ -179,6 +179,8 @@ fn granted(json: &Value) -> anyhow::Result<api::Granted> {
         checkpoint: read_checkpoint(json)?,
         possible_duplicate: flag(json, "possible_duplicate")?,
         repeated: flag(json, "repeated")?,
+        // Nodes before 0.10.0 omit it.
+        holds: json.get("holds") == Some(&Value::Bool(true)),
     })
 }
 

@@ -357,7 +357,7 @@ impl FingerprintMethod {
     /// The fingerprint with this digest.
     #[must_use]
     pub fn fingerprint(self, digest: Arc<[u8]>) -> Fingerprint {
-        Fingerprint { version: self.version, selection: self.selection, digest }
+        Fingerprint { version: self.version, selection: self.selection, digest, owner: None }
     }
 }
 
@@ -379,7 +379,13 @@ pub struct Fingerprint {
     pub selection: u32,
     /// The digest: 1-64 bytes. Cheap to clone, since a grant, its record and its token share it.
     pub digest: Arc<[u8]>,
+    /// The caller that the key belongs to, from version 17 of the cluster. `None` if anyone may use the key.
+    pub owner: Option<CallerDigest>,
 }
+
+/// A digest of the credentials and the host name of a request, which middleware computes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallerDigest(pub [u8; 16]);
 
 impl Fingerprint {
     /// How it was taken.

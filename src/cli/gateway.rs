@@ -3,6 +3,9 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
+use anyhow::Context as _;
+use holdfast_client::proto::v1::{self, admin_client::AdminClient};
+
 use crate::base::telemetry::traces::{Source, TraceSettings};
 use crate::base::telemetry::{self, LogFormat};
 use crate::cli::dev::DevData;
@@ -23,10 +26,9 @@ use crate::serving::gateway::{self, GatewayConfig, GatewayError, Overrides};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  holdfast gateway --embedded --upstream http://127.0.0.1:9000
   holdfast gateway --embedded --upstream http://127.0.0.1:9000 --data-dir ./holdfast-data
   holdfast gateway --config /etc/holdfast/gateway.toml
-  holdfast gateway --config gateway.toml --embedded
+  holdfast gateway --config gateway.toml --embedded --data-dir ./holdfast-data
   holdfast gateway --config gateway.toml --check
 
 The gateway applies changes of the settings file while it runs; SIGHUP makes it read the file at once.
@@ -60,7 +62,7 @@ pub(crate) struct Gateway {
     #[arg(long, value_name = "ADDRESS:PORT")]
     admin_listen: Option<SocketAddr>,
 
-    /// Data directory of the embedded store, kept at exit. Without it: a new temporary directory, removed at exit
+    /// Data directory of the embedded store, which requires it. It is created if it is missing
     #[arg(long, value_name = "DIR", requires = "embedded")]
     data_dir: Option<PathBuf>,
 
@@ -96,6 +98,11 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     if flags.check {
         return check(&flags);
     }
+    if flags.embedded && flags.data_dir.is_none() {
+        return Err(CommandError::usage(anyhow::anyhow!(
+            "--embedded needs a place for its keys, or every retry would run again after a restart: add --data-dir holdfast-data"
+        )));
+    }
     // Before any thread starts, because it removes its variables from the environment.
     let socket = listenfd::ListenFd::from_env().take_tcp_listener(0).ok().flatten();
     let mut start = match &flags.config {
@@ -105,12 +112,6 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     telemetry::init(log, LogFormat::Text).map_err(anyhow::Error::new)?;
     start.overrides = overrides(&flags);
     warn_of_ignored_nodes(&flags);
-    if flags.embedded && flags.data_dir.is_none() {
-        output::emit_stderr(
-            "holdfast: warning: without --data-dir, the embedded store forgets all keys at exit. After a restart, the retry \
-             of an earlier request RUNS AGAIN, without a flag",
-        );
-    }
     let embedded = flags.embedded.then(|| {
         let settings = Settings {
             // Only this process uses the store.
@@ -198,11 +199,17 @@ async fn serve(
         if let Some(node) = &node {
             start.overrides.nodes = Some(vec![node.local_addr().to_string()]);
         }
-        match gateway::Gateway::start_on(start, socket).await {
+        let gateway = async {
+            if let Some(node) = &node {
+                finish_upgrade(node.local_addr()).await.context("the embedded store cannot upgrade its data")?;
+            }
+            gateway::Gateway::start_on(start, socket).await.map_err(gateway_start_error)
+        };
+        match gateway.await {
             Ok(gateway) => Ok((node, gateway)),
             Err(error) => {
                 stop_store(node).await;
-                Err(gateway_start_error(error))
+                Err(error)
             }
         }
     };
@@ -227,6 +234,18 @@ async fn serve(
         None => Ok(Exit::Ok),
         Some(why) => Err(anyhow::anyhow!("the embedded store stopped permanently: {why}").into()),
     }
+}
+
+/// Activates the newest version of a cluster. An embedded store has no other nodes to wait for, and no operator who
+/// would do it, so it would otherwise keep the rules of the release that created it.
+async fn finish_upgrade(store: SocketAddr) -> anyhow::Result<()> {
+    let mut admin = AdminClient::new(tonic::transport::Endpoint::new(format!("http://{store}"))?.connect().await?);
+    let versions = admin.upgrade(v1::UpgradeRequest {}).await?.into_inner();
+    if versions.active_version < versions.newest_version {
+        let signature = v1::Signature { actor: "gateway".to_owned(), reason: "a newer program has started".to_owned() };
+        admin.finish_upgrade(v1::FinishUpgradeRequest { signature: Some(signature) }).await?;
+    }
+    Ok(())
 }
 
 async fn stop_store(node: Option<Node>) {

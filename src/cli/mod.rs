@@ -304,7 +304,7 @@ mod tests {
             "holdfast dev --listen 127.0.0.1:0 --data-dir /tmp/h --severity critical",
             "holdfast server --config /etc/holdfast.toml --insecure --homes eu,us --drain-ms 5",
             "holdfast server --data-dir /d --region eu --insecure=false",
-            "holdfast gateway --embedded --upstream http://127.0.0.1:9000",
+            "holdfast gateway --embedded --upstream http://127.0.0.1:9000 --data-dir /d",
             "holdfast gateway --config g.toml --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0",
             "holdfast gateway --upstream http://a:1,http://b:2 --nodes 10.0.0.1:7400,10.0.0.2:7400",
             "holdfast gateway --embedded --config g.toml --data-dir /d --severity critical",

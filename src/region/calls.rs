@@ -7,7 +7,9 @@ use bytes::Bytes;
 use holdfast_client::http::Quota;
 
 use crate::base::clock::Monotonic;
-use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey};
+use crate::base::ids::{
+    CallerDigest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey,
+};
 use crate::base::time::LogTime;
 use crate::rules::reservation::record::{Checkpoint, HistoryEvent, Record, RecordState};
 use crate::rules::reservation::reply::{CompletionResult, Limit};
@@ -62,6 +64,12 @@ pub struct ReserveCall {
     pub path: Option<EndpointName>,
     /// Fingerprint of the request.
     pub fingerprint: Fingerprint,
+    /// Who has sent the request, if middleware says so.
+    pub caller: Option<CallerDigest>,
+    /// The key belongs to no caller.
+    pub is_shared: bool,
+    /// The program says that its work is safe to repeat.
+    pub is_repeatable: bool,
     /// Random name of the attempt.
     pub nonce: Option<Nonce>,
     /// Overrides the policy's lease, in milliseconds.
@@ -80,6 +88,13 @@ pub struct ReserveCall {
     /// The fingerprint is labelled with the method of an earlier grant, to be compared with it. A key that is no longer
     /// bound to that request is not granted: the new grant would have a fingerprint with a wrong method.
     pub only_compares: bool,
+}
+
+impl ReserveCall {
+    /// The caller that the key belongs to if this call gets it.
+    pub(crate) fn owner(&self) -> Option<CallerDigest> {
+        self.caller.filter(|_| !self.is_shared)
+    }
 }
 
 /// Records the response of an execution.
@@ -181,6 +196,8 @@ pub struct ClientGrant {
     pub checkpoint: Option<Checkpoint>,
     /// An earlier attempt may have executed.
     pub possible_duplicate: bool,
+    /// If the grant lapses, the key is held.
+    pub holds: bool,
     /// The same grant was returned before, for the same nonce.
     pub repeated: bool,
     /// Fingerprint of the request that the grant is for.
@@ -198,6 +215,8 @@ pub enum ReserveOutcome {
     Replay(Box<Replay>),
     /// The key was used for another request.
     Mismatch,
+    /// The key belongs to another caller.
+    OtherCaller,
     /// Another attempt is in flight.
     InProgress {
         /// When to retry.

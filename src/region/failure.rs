@@ -109,7 +109,7 @@ pub enum Failure {
 
 impl Failure {
     /// Marks the failure as indefinite, because an earlier step of the same call has taken effect.
-    pub(super) fn into_indefinite(mut self) -> Self {
+    pub(crate) fn into_indefinite(mut self) -> Self {
         if let Self::Unavailable { certainty, .. } = &mut self {
             *certainty = Certainty::Indefinite;
         }

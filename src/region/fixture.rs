@@ -60,7 +60,7 @@ pub(crate) fn envelope() -> Envelope {
 }
 
 pub(crate) fn fingerprint(byte: u8) -> Fingerprint {
-    Fingerprint { version: 1, selection: 1, digest: vec![byte; 32].into() }
+    Fingerprint { version: 1, selection: 1, digest: vec![byte; 32].into(), owner: None }
 }
 
 pub(crate) fn reserve(name: &str) -> ReserveCall {
@@ -76,6 +76,9 @@ pub(crate) fn reserve(name: &str) -> ReserveCall {
         client_version: String::new(),
         is_region_unreachable: false,
         only_compares: false,
+        caller: None,
+        is_shared: false,
+        is_repeatable: false,
         path: None,
     }
 }

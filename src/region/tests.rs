@@ -60,6 +60,7 @@ fn grant_of(fixture: &Fixture, name: &str) -> Grant {
     let holding = record.active_grant().unwrap();
     Grant {
         token: holding.token,
+        holds: record.terms.on_lapse == crate::rules::reservation::record::OnLapse::Hold,
         lease_ms: holding.lease_ms,
         lease_revision: holding.lease_revision,
         attempt: 1,

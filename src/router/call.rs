@@ -157,6 +157,9 @@ impl Call for ReserveCall {
             lease_ms: self.lease_ms,
             wait_ms: Some(wait_ms),
             seen: self.seen_position,
+            caller: self.caller.map(|caller| Bytes::copy_from_slice(&caller.0)).unwrap_or_default(),
+            shared: self.is_shared,
+            repeatable: self.is_repeatable,
         };
         ForwardCall {
             fingerprint_version: self.fingerprint.version,
@@ -233,7 +236,7 @@ impl Call for ReleaseCall {
 
     fn to_message(&self) -> ForwardCall {
         let (tenant, key) = tenant_and_key(&self.0.key);
-        message(Message::Release(v1::ReleaseRequest { tenant, key, token: self.0.token.clone() }))
+        message(Message::Release(v1::ReleaseRequest { tenant, key, token: self.0.token.clone(), ..Default::default() }))
     }
 
     fn parse_answer(answer: ForwardAnswer) -> Option<v1::ReleaseResponse> {

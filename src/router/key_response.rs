@@ -32,7 +32,7 @@ impl KeyResponse for v1::ReserveResponse {
                 replay.fencing.as_ref()?;
                 Outcome::Replay
             }
-            Reserved::Mismatch(_) => Outcome::Mismatch,
+            Reserved::Mismatch(_) | Reserved::OtherCaller(_) => Outcome::Mismatch,
             Reserved::InProgress(_) => Outcome::InProgress,
             Reserved::OutcomeUnknown(_) => Outcome::Unknown,
             Reserved::InDoubt(_) => Outcome::InDoubt,
@@ -51,6 +51,7 @@ impl KeyResponse for v1::ReserveResponse {
             // A first attempt has the flag if another region may have granted the key, which is not known to be a retry.
             Reserved::Granted(grant) => (grant.possible_duplicate && grant.attempt > 1).then_some(Retry::Flagged),
             Reserved::Mismatch(_)
+            | Reserved::OtherCaller(_)
             | Reserved::InDoubt(_)
             | Reserved::Superseded(_)
             | Reserved::Expired(_)

@@ -25,6 +25,7 @@ pub(super) fn reserve_response(located: Located<ReserveOutcome>) -> v1::ReserveR
         ReserveOutcome::Granted(grant) => Outcome::Granted(granted(*grant)),
         ReserveOutcome::Replay(stored) => Outcome::Replay(replay(*stored)),
         ReserveOutcome::Mismatch => Outcome::Mismatch(v1::Mismatch {}),
+        ReserveOutcome::OtherCaller => Outcome::OtherCaller(v1::OtherCaller {}),
         ReserveOutcome::InProgress { retry_after } => {
             Outcome::InProgress(v1::InProgress { retry_after_ms: millis(retry_after) })
         }
@@ -157,6 +158,7 @@ fn granted(grant: ClientGrant) -> v1::Granted {
         checkpoint: grant.checkpoint.map(checkpoint),
         possible_duplicate: grant.possible_duplicate,
         repeated: grant.repeated,
+        holds: grant.holds,
     }
 }
 

@@ -30,6 +30,7 @@ every!(REPLIES, reply: KeyReply, {
     KeyReply::Granted(_) => "granted",
     KeyReply::Replay(_) => "replay",
     KeyReply::Mismatch => "mismatch",
+    KeyReply::OtherCaller => "other caller",
     KeyReply::OtherMethod(_) => "other method",
     KeyReply::InProgress => "in progress",
     KeyReply::OutcomeUnknown { attempt: _, checkpoint: None } => "outcome unknown",
@@ -195,6 +196,7 @@ fn random_lives_meet_every_answer() {
     // 64 attempts of one key take longer than a random history.
     let too_long = "limited: attempts";
     // A grant is presumed only between regions, where the model and the simulation check it.
-    let names = seen.iter().map(reply).chain([too_long, "presumed"]);
+    // Random requests have no owner, which only adds a comparison.
+    let names = seen.iter().map(reply).chain([too_long, "presumed", "other caller"]);
     complete("reply", REPLIES, NEVER, names);
 }

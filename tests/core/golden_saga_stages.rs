@@ -1,6 +1,6 @@
-//! Frozen bytes of what version 15 of a cluster adds: the stage of a saga in its checkpoint.
+//! Frozen bytes of what versions 15 and 17 of a cluster add: the stage of a saga in its checkpoint, and a key's owner.
 
-use holdfast::base::ids::{Epoch, FencingToken};
+use holdfast::base::ids::{CallerDigest, Epoch, FencingToken};
 use holdfast::rules::reservation::record::{Checkpoint, Record};
 use holdfast::rules::reservation::saga_stage::SagaStage;
 use holdfast::storage::codec::record;
@@ -10,8 +10,19 @@ use crate::samples::{full_record, point};
 
 #[test]
 fn the_stage_of_a_saga_keeps_its_bytes() {
-    let stage = SagaStage { token: FencingToken { epoch: Epoch(2), sequence: 50 }, number: 3 };
+    let stage = SagaStage { token: FencingToken { epoch: Epoch(2), sequence: 50 }, number: 3, is_kept: false };
     let checkpoint = Some(Checkpoint { saga_stage: Some(Box::new(stage)), ..point() });
     let staged = Record { checkpoint, ..full_record() };
     frozen("record-v1-saga-stage", &staged, &record::encode(&staged), record::decode);
+}
+
+#[test]
+fn an_owner_and_an_unfinished_saga_keep_their_bytes() {
+    let stage = SagaStage { token: FencingToken { epoch: Epoch(2), sequence: 50 }, number: 3, is_kept: true };
+    let checkpoint = Some(Checkpoint { saga_stage: Some(Box::new(stage)), ..point() });
+    let mut owned = Record { checkpoint, ..full_record() };
+    for attempt in &mut owned.attempts {
+        attempt.fingerprint.owner = Some(CallerDigest([7; 16]));
+    }
+    frozen("record-v1-owner", &owned, &record::encode(&owned), record::decode);
 }

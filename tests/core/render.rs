@@ -39,6 +39,7 @@ pub(crate) fn reply(reply: &KeyReply) -> String {
             answer.expires_at.unix_ms()
         ),
         KeyReply::Mismatch => "mismatch".to_owned(),
+        KeyReply::OtherCaller => "other-caller".to_owned(),
         KeyReply::OtherMethod(method) => format!("other-method v{}/{}", method.version, method.selection),
         KeyReply::InProgress => "in-progress".to_owned(),
         KeyReply::OutcomeUnknown { attempt, checkpoint } => {

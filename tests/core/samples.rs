@@ -58,7 +58,7 @@ fn nonce(fill: u8) -> Nonce {
 }
 
 pub(crate) fn request() -> Fingerprint {
-    Fingerprint { version: 1, selection: 2, digest: [0xf1; 32].into() }
+    Fingerprint { version: 1, selection: 2, digest: [0xf1; 32].into(), owner: None }
 }
 
 pub(crate) fn terms(on_lapse: OnLapse) -> GrantTerms {
@@ -147,7 +147,7 @@ pub(crate) fn minimal_record() -> Record {
     let attempt = Attempt {
         token: FencingToken { epoch: Epoch(0), sequence: 0 },
         number: 0,
-        fingerprint: Fingerprint { version: 0, selection: 0, digest: [0].into() },
+        fingerprint: Fingerprint { version: 0, selection: 0, digest: [0].into(), owner: None },
         nonce: None,
         flagged: false,
         phase: Phase::Held { lease_ms: 0, lease_revision: 0 },

@@ -11,7 +11,7 @@
 //!          key; and answered=elsewhere, if another region answered the key)
 //! release key=a token=1.1
 //! extend key=a token=1.1 lease=500
-//! checkpoint key=a token=1.1 name=step data=x stage=2
+//! checkpoint key=a token=1.1 name=step data=x stage=2 unfinished=yes
 //! claim key=a nonce=n lease=500 worker=w
 //! resolve key=a token=1.1 executed=e actor=w reason=r, or without executed: it was not executed
 //! lapse key=a token=1.1 revision=0
@@ -248,7 +248,8 @@ impl Arguments {
 
     fn checkpoint(&mut self) -> CommandKind {
         let token = self.token();
-        let saga_stage = self.number("stage").map(|number| Box::new(SagaStage { token, number }));
+        let is_kept = self.text("unfinished").is_some();
+        let saga_stage = self.number("stage").map(|number| Box::new(SagaStage { token, number, is_kept }));
         let plain = Checkpoint::new(self.needed("name").into(), self.needed("data").into_bytes().into());
         CommandKind::Checkpoint { token, checkpoint: Checkpoint { saga_stage, ..plain } }
     }

@@ -131,8 +131,12 @@ pub(crate) fn envelope(name: &str) -> Digest {
 }
 
 /// The fingerprint that stands for a request with this name. `@2` at its end selects selection 2, `@v2/1`
-/// version 2 with selection 1, and `@v0/0` a digest of the caller.
+/// version 2 with selection 1, and `@v0/0` a digest of the caller. `~ada` after all that names its owner.
 pub(crate) fn fingerprint(name: &str) -> Fingerprint {
+    if let Some((request, owner)) = name.split_once('~') {
+        let owner = format!("{owner:16}").into_bytes().try_into().expect("an owner's name has up to 16 bytes");
+        return Fingerprint { owner: Some(holdfast::base::ids::CallerDigest(owner)), ..fingerprint(request) };
+    }
     let number = |text: &str| text.parse::<u32>().expect("a number");
     let (version, selection) = match name.split_once('@').map(|(_, method)| method) {
         None => (1, 0),
@@ -141,7 +145,7 @@ pub(crate) fn fingerprint(name: &str) -> Fingerprint {
             None => (1, number(method)),
         },
     };
-    Fingerprint { version, selection, digest: name.as_bytes().into() }
+    Fingerprint { version, selection, digest: name.as_bytes().into(), owner: None }
 }
 
 pub(crate) fn nonce(name: &str) -> Nonce {

@@ -1,7 +1,6 @@
 """Traefik between the gateway and a service whose connection breaks after a payout."""
 
 import json
-import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -10,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from support import REPOSITORY
 from support.needs import need_program
 from support.processes import Processes, run
 from support.waiting import wait_until
@@ -18,7 +16,6 @@ from support.web import call, free_port
 
 pytestmark = pytest.mark.soak
 
-(SETTING,) = re.findall(r"`(--serversTransport\.\S+)`", (REPOSITORY / "docs/guides/adoption.md").read_text())
 OWN_HEADER = "key = { header = 'x-payout' }"
 
 
@@ -54,15 +51,15 @@ def service() -> Iterator[tuple[int, list[str]]]:
 
 
 @pytest.mark.parametrize(
-    ("route", "header", "flags", "expected"),
+    ("route", "header"),
     [
-        (OWN_HEADER, "x-payout", [], 1),
-        (f"{OWN_HEADER}\nhttp2 = true", "x-payout", [], 1),
-        ("webhook = { receiver = 'bank', header = 'x-payout' }", "x-payout", [], 1),
-        ("", "idempotency-key", [SETTING], 1),
-        ("", "idempotency-key", [], 2),
+        (OWN_HEADER, "x-payout"),
+        (f"{OWN_HEADER}\nhttp2 = true", "x-payout"),
+        ("webhook = { receiver = 'bank', header = 'x-payout' }", "x-payout"),
+        ("", "idempotency-key"),
+        ("http2 = true", "idempotency-key"),
     ],
-    ids=["added-key", "added-key-http2", "webhook", "own-key-with-the-setting", "own-key-needs-the-setting"],
+    ids=["added-key", "added-key-http2", "webhook", "own-key", "own-key-http2"],
 )
 def test_payouts_of_a_request_without_a_body(
     holdfast: Path,
@@ -72,8 +69,6 @@ def test_payouts_of_a_request_without_a_body(
     tmp_path: Path,
     route: str,
     header: str,
-    flags: list[str],
-    expected: int,
 ) -> None:
     (port, payouts), proxy, gateway = service, f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     routing = {
@@ -83,11 +78,11 @@ def test_payouts_of_a_request_without_a_body(
     (tmp_path / "routes.yaml").write_text(json.dumps({"http": routing}))
     offline = ["--global.checkNewVersion=false", "--global.sendAnonymousUsage=false"]
     settings = [f"--entryPoints.web.address={proxy}", f"--providers.file.filename={tmp_path / 'routes.yaml'}"]
-    processes.start("traefik", [traefik, *offline, *settings, *flags])
+    processes.start("traefik", [traefik, *offline, *settings])
     (tmp_path / "gateway.toml").write_text(f"[[route]]\npath = '/payouts'\nupstream = ['http://{proxy}']\n{route}")
     own = ["--config=gateway.toml", "--data-dir=data", f"--listen={gateway}", "--admin-listen=127.0.0.1:0"]
     processes.start("gateway", [holdfast, "gateway", "--embedded", *own], cwd=tmp_path)
 
     wait_until("a connection in the pool", lambda: call("GET", f"http://{gateway}/payouts").status == 204)
     assert call("POST", f"http://{gateway}/payouts", headers={header: "7"}).status == 502
-    assert len(payouts) == expected
+    assert len(payouts) == 1

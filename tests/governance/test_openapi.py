@@ -1,7 +1,6 @@
 """`holdfast openapi`, with the documents of other programs, a validator, and a generated client.
 
-`documents/` has the output of springdoc 3.2.0 for a small controller. `described-by-0.8.0.yaml` is what that release
-made of a document under `LOW`.
+`documents/` has the output of springdoc 3.2.0 for a small controller.
 """
 
 import importlib
@@ -155,17 +154,6 @@ def test_a_file_keeps_its_byte_order_mark(holdfast: Path, shop: Path, encoding: 
     shop.write_text("\ufeff" + shop.read_text(), encoding)
     describe(holdfast, shop, "--write")
     assert shop.read_bytes() == ("\ufeff" + expected).encode(encoding)
-
-
-def test_what_the_last_release_wrote_passes_until_a_policy_changes(holdfast: Path, tmp_path: Path) -> None:
-    document, released = tmp_path / "api.yaml", (HERE / "described-by-0.8.0.yaml").read_text()
-    document.write_text(released)
-    assert describe(holdfast, document, "--check", policy=LOW) == 0
-    assert describe(holdfast, document, "--check", policy=LOW + 'retention = "2h"') == 1
-    assert describe(holdfast, document, "--check", "--profile", "ietf", policy=LOW) == 1
-    describe(holdfast, document, "--write", policy=LOW)
-    assert "is not executed again" not in document.read_text()
-    assert describe(holdfast, document, "--check", policy=LOW + 'fail = "closed"') == 1
 
 
 @pytest.mark.soak

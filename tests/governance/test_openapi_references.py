@@ -176,15 +176,6 @@ def test_a_key_of_the_path_that_cannot_be_copied_is_overridden(holdfast: Path, t
     assert describe(holdfast, document, "--check") == 0
 
 
-@pytest.mark.parametrize("target", ["https://shop.example/idempotency.yaml", "parts/key.yaml", "parts/typed-key.yaml"])
-def test_the_override_that_the_last_release_wrote_passes(holdfast: Path, tmp_path: Path, target: str) -> None:
-    document, released = write(tmp_path, {}, FILES), load(HERE / "described-by-0.8.0.yaml")
-    for item in released["paths"].values():
-        item["parameters"] = [*item.get("parameters", []), ref(target)]
-    document.write_text(json.dumps(released))
-    assert describe(holdfast, document, "--check", policy=LOW) == 0
-
-
 @pytest.mark.parametrize(
     "referrer",
     [

@@ -61,10 +61,8 @@ pub(crate) fn reserve(number: u64, nonce: u64) -> api::ReserveRequest {
         endpoint: payload::ENDPOINT.to_owned(),
         fingerprint: Some(payload::fingerprint(Request(0))),
         nonce: nonce.to_be_bytes().to_vec().into(),
-        client_version: String::new(),
         lease_ms: Some(LEASE_MS),
-        wait_ms: None,
-        seen: None,
+        ..Default::default()
     }
 }
 

@@ -258,7 +258,7 @@ async fn soak_three_regions_of_the_last_release_are_upgraded_under_load() -> any
     if soak::out().is_none() {
         return Ok(());
     }
-    upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS), "0.8.0").await
+    upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS), "0.9.0").await
 }
 
 /// Untagged keys from before a switch to registration: completed ones with their responses, and ones in progress.

@@ -76,7 +76,7 @@ impl ReserveCall {
             client_version: self.client_version.clone(),
             lease_ms: Some(self.lease_ms),
             wait_ms: self.wait_ms,
-            seen: None,
+            ..Default::default()
         }
     }
 
@@ -187,7 +187,12 @@ pub(crate) type GrantCallResult = Result<Result<(), api::KeyState>, CallError>;
 
 pub(crate) async fn release(client: &Client, key: &str, token: &str) -> GrantCallResult {
     use api::release_response::Outcome;
-    let request = api::ReleaseRequest { tenant: TENANT.to_owned(), key: key.to_owned(), token: token.to_owned() };
+    let request = api::ReleaseRequest {
+        tenant: TENANT.to_owned(),
+        key: key.to_owned(),
+        token: token.to_owned(),
+        ..Default::default()
+    };
     match client.release(request).await?.outcome {
         Some(Outcome::Released(_)) => Ok(Ok(())),
         Some(Outcome::StaleToken(stale)) => Ok(Err(stale.state())),

@@ -81,6 +81,7 @@ mod queries;
 mod quotas;
 mod region_loss;
 mod regions;
+mod released_clusters;
 mod request_tap;
 mod restore;
 mod root_key_command;

@@ -25,7 +25,7 @@ async fn charge(
 ) -> Result<(StatusCode, Json<Value>), StatusCode> {
     let token = execution.fencing().to_string();
     let charge = json!({"reference": execution.key(), "token": token, "cents": order.cents});
-    // Every failure becomes a 500, which holds the key. The bank's 409 or 429 would release it.
+    // The bank may have charged, so a retry gets this 500 too, and does not run.
     let charged = bank::post("/charges", charge).await.or(Err(StatusCode::INTERNAL_SERVER_ERROR))?;
     Ok((StatusCode::CREATED, Json(charged)))
 }

@@ -56,7 +56,6 @@ mod probes;
 mod questions;
 mod recent_completions;
 mod recovery;
-mod renamed;
 pub(crate) mod retry;
 mod routing;
 mod session;
@@ -98,11 +97,8 @@ pub use self::conflicts::{Compensated, Compensation, Conflict, ConflictCursor, C
 pub use self::contract::Contract;
 pub use self::error::{Certainty, Error, codes};
 #[cfg(feature = "tower")]
-pub(crate) use self::gate::FailsOpen;
 pub use self::grant::{Grant, GrantExpired};
 pub use self::key_queries::{KeyEvents, KeyPage, KeySummary, ListKeys};
-#[expect(deprecated, reason = "programs written for version 0.1 use them")]
-pub use self::renamed::{Asked, Begun, Held, NoFencingToken, TooLate};
 pub use self::types::{
     BeginResponse, Checkpoint, Claim, ClaimOutcome, Claimed, Completed, Envelope, FencingToken, HomeEpoch, KeyState,
     Outcome, ParseFencingTokenError, Recorded, Replay, Reserve, ReserveResponse, UpdateOutcome,
@@ -280,7 +276,7 @@ impl Client {
         let (tenant, key) = (request.tenant.clone(), request.key.clone());
         let partition = self.partition(&tenant, &key);
         let call = Call::Reserve(request);
-        let sending = CallOptions { partition, wait, is_new_request, fails_open: fails_open.is_some() };
+        let sending = CallOptions { partition, wait, is_new_request, fails_open };
         let result = self.call_borrowed(&call, sending).await;
         if let Call::Reserve(request) = &call
             && fails_closed
@@ -289,8 +285,8 @@ impl Client {
             self.0.withdrawals.add(LostReserve::new(request));
         }
         let CallResponse { response: answer, sent, earlier } = match (result, &call, fails_open) {
-            (Err(error), Call::Reserve(request), Some(fails_open)) => {
-                return Box::pin(self.pass_gate(request, fails_open, error)).await;
+            (Err(error), Call::Reserve(request), true) => {
+                return Box::pin(self.pass_gate(request, error)).await;
             }
             (result, ..) => result?,
         };
@@ -312,6 +308,7 @@ impl Client {
             }
             Wire::Replay(replay) => Outcome::Replay(Replay::from_message(replay).ok_or_else(unknown)?),
             Wire::Mismatch(_) => Outcome::Mismatch,
+            Wire::OtherCaller(_) => return Err(Error::other_caller()),
             Wire::InProgress(progress) => Outcome::InProgress { retry_after: from_millis(progress.retry_after_ms) },
             Wire::OutcomeUnknown(unknown) => Outcome::OutcomeUnknown {
                 attempt: unknown.attempt,
@@ -442,9 +439,9 @@ impl Client {
     /// Ends a Reserve that was not sent, because a call before it has failed.
     #[cfg(feature = "tower")]
     pub(crate) async fn conclude_unsent(&self, reserve: Reserve, error: Error) -> Result<ReserveResponse, Error> {
-        match reserve.fails_open.filter(|_| self.0.settings.move_to.is_none()) {
-            Some(fails_open) => self.pass_gate(&reserve.request, fails_open, error).await,
-            None => Err(error.without_failing_open()),
+        match reserve.fails_open && self.0.settings.move_to.is_none() {
+            true => self.pass_gate(&reserve.request, error).await,
+            false => Err(error.without_failing_open()),
         }
     }
 
@@ -490,9 +487,11 @@ impl Client {
         receiver.await.unwrap_or_else(|_| Err(lost()))
     }
 
-    async fn release(&self, names: GrantId) -> Result<UpdateOutcome, Error> {
+    async fn release(&self, names: GrantId, refusal: Option<([u8; 16], Envelope)>) -> Result<UpdateOutcome, Error> {
         let GrantId { tenant, key, token, partition, lost } = names;
-        let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
+        let (caller, refusal) = refusal.map(|(caller, envelope)| (caller, envelope.into_message())).unzip();
+        let caller = caller.map(|digest| digest.to_vec().into()).unwrap_or_default();
+        let call = Call::Release(v1::ReleaseRequest { tenant, key, token, refusal, caller });
         let answered = self.call(call, CallOptions::on(partition)).await?;
         let Answer::Release(v1::ReleaseResponse { outcome: Some(outcome), .. }) = answered.response else {
             return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
@@ -514,7 +513,7 @@ impl Client {
         let client = self.clone();
         // If the task limit is reached or the call fails, the grant lapses.
         self.spawn_background(async move {
-            let _lapses = client.release(names).await;
+            let _lapses = client.release(names, None).await;
         });
     }
 

@@ -5,25 +5,26 @@
 //!   clients follow.
 //! * [`admit`]: classifies a request before the store is called; [`KeySource`]: where its key is.
 //! * [`request_digest`]: the digest that requests are compared by.
-//! * [`disposition()`]: whether a response is stored; [`encode_response`] and [`decode_envelope`]: encode and decode
+//! * [`Disposition`]: what the application says about its key; [`encode_response`] and [`decode_envelope`]: encode and decode
 //!   stored responses.
 //! * [`ResponseHeaders`]: headers that are added to a response of the application; [`Refusal`]: all other answers.
 //!
 //! Pure: no clock, randomness or I/O. Calling the store and running the request is the layer's part.
 
 mod admission;
+#[cfg_attr(not(feature = "tower"), expect(dead_code, reason = "only the layer identifies callers"))]
+mod caller;
 mod date;
 mod disposition;
+#[cfg(feature = "tower")]
+mod ending;
 mod form;
 #[cfg(feature = "tower")]
 mod grpc_web;
 mod key_header;
 mod key_source;
 mod profile;
-#[cfg(feature = "tower")]
-pub(crate) mod receiver;
 mod refusal;
-mod renamed;
 mod request_digest;
 mod response_headers;
 mod rules;
@@ -38,20 +39,19 @@ use ::http::{HeaderMap, HeaderName};
 
 pub use self::admission::{Admission, RequestHead, admit, admit_with_body};
 #[cfg(feature = "tower")]
+pub(crate) use self::caller::Caller;
+pub use self::caller::is_secret_header;
+#[cfg(feature = "tower")]
 pub(crate) use self::date::imf_fixdate;
+pub use self::disposition::{Disposition, Grace, TriedBefore};
 #[cfg(feature = "tower")]
-pub(crate) use self::disposition::Ending;
-pub use self::disposition::{Disposition, Grace, TriedBefore, disposition, grpc_disposition};
+pub(crate) use self::ending::{Ending, Reply};
 #[cfg(feature = "tower")]
-pub(crate) use self::grpc_web::WebStatus;
+pub(crate) use self::grpc_web::status_fields as web_status_fields;
 pub use self::key_header::{KeyHeader, KeyHeaderError, read_key};
 pub use self::key_source::{KeySource, KeySourceError};
 pub use self::profile::{InFlight, Profile};
 pub use self::refusal::{Facts, Limit, ProblemContext, ProblemResponse, Quota, Refusal};
-#[expect(deprecated, reason = "programs written for version 0.1 use them")]
-pub use self::renamed::{
-    About, Answer, Arrived, Compared, Fate, KeyLine, Mark, fate, grpc_fate, open, store, store_outcome,
-};
 #[cfg(feature = "tower")]
 pub(crate) use self::request_digest::describe;
 pub use self::request_digest::{
@@ -59,9 +59,9 @@ pub use self::request_digest::{
 };
 pub use self::response_headers::{FENCING_TOKEN, ResponseHeaders, Status};
 pub use self::rules::{FailMode, MAX_BODY_BYTES, OnFailure, OnLapse, Rules, RulesError, Severity, Stage};
-#[expect(deprecated, reason = "programs written for version 0.1 use them")]
-pub use self::storable::{DEFAULT_HEADERS, DEFAULT_SKIPPED};
-pub use self::storable::{NEVER_STORED, STORED_HEADERS, UNSTORED_STATUSES, is_never_stored};
+pub use self::storable::{ALL_HEADERS, NEVER_STORED, UNSTORED_STATUSES, is_never_stored};
+#[cfg(feature = "tower")]
+pub(crate) use self::stored_response::{REQUEST_SHA256, is_unknown_outcome, mark_unknown_outcome};
 pub use self::stored_response::{Response, Stored, Unavailable, decode_envelope, encode_outcome, encode_response};
 pub use self::webhook::WebhookSender;
 
@@ -69,9 +69,6 @@ pub use self::webhook::WebhookSender;
 /// the middleware of other languages returns.
 pub const SERVICE_CODES: &[&str] =
     &["saga-suspended", "saga-refused", "compensation-failed", "body-consumed", "signature-invalid"];
-
-/// The endpoint of the records that say which receiver of a webhook owns a key. No request has this name.
-pub const RECEIVERS_ENDPOINT: &str = "(webhook receivers)";
 
 /// Maximum length of an endpoint name, in bytes.
 const MAX_ENDPOINT_BYTES: usize = 256;

@@ -16,7 +16,7 @@
 //! ```
 //!
 //! Reading order: `service` (classifies and buffers a request), `comparison` (what the store gets of it),
-//! `contracts` (the store's policies), `receivers` (whose key a webhook's event has),
+//! `contracts` (the store's policies),
 //! `protected_request` (from the store's outcome to the end of the execution), `completion` (stores and returns the
 //! response) with `late_response` and `completion_retry`;
 //! below them `body`, `buffering`, `memory_budget` and `tasks`. `shadow` implements
@@ -40,9 +40,7 @@ mod in_flight;
 mod late_response;
 mod memory_budget;
 mod protected_request;
-mod receivers;
 mod redirect;
-mod renamed;
 mod service;
 mod shadow;
 mod tasks;
@@ -79,8 +77,8 @@ pub use self::body::LayerBody;
 pub use self::builder::Builder;
 pub use self::events::{RequestEvent, Verdict};
 pub use self::execution::Execution;
+pub(crate) use self::execution::ReceivedStatuses;
 pub use self::late_response::LateResponse;
-pub use self::renamed::*;
 pub use self::service::Subject;
 pub use self::traffic::{REPORT_PERIOD, UpstreamRetries};
 
@@ -99,11 +97,13 @@ enum RulesSource {
 struct Shared {
     client: Client,
     tenant: FromHead<Option<String>>,
-    /// Whether the tenant is the same for all requests.
-    has_one_tenant: bool,
     scope: Option<FromHead<Option<String>>>,
     endpoint: FromHead<String>,
+    /// Whether the application names its endpoints, which a signed webhook requires.
+    has_named_endpoints: bool,
     rules: RulesSource,
+    /// The store's policies, for the credentials that they compare, if the rules do not come from there.
+    policies: Contracts,
     comparison: Comparison,
     methods: Vec<Method>,
     pages: String,
@@ -156,7 +156,7 @@ impl IdempotencyLayer {
     }
 
     /// Like [`IdempotencyLayer::settle`], with a time limit. Aborts the requests that are still running then, and
-    /// returns their number. Their leases are extended for as long as the work may continue ([`Rules::left_work`]),
+    /// returns their number. Their leases are extended for as long as the work may continue ([`Rules::work_after_stop`]),
     /// which takes up to two seconds; after that they expire, and the store's policy applies. Observed requests are
     /// neither waited for nor counted.
     pub async fn settle_within(&self, limit: Duration) -> usize {

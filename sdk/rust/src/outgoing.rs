@@ -30,7 +30,7 @@ use tower_service::Service;
 use self::unanswered::Unanswered;
 use crate::client::clock::{Moment, wall_unix_ms};
 use crate::client::retry::{Backoff, RetryBudget, RetryBudgetRules};
-use crate::layer::Execution;
+use crate::layer::{Execution, ReceivedStatuses};
 
 const KEY: &str = "idempotency-key";
 /// A response that requests a longer pause is returned to the caller.
@@ -129,10 +129,13 @@ impl<S: Clone> Outgoing<S> {
         execution.propagate(step, &HeaderMap::new(), &mut headers);
         headers.extend(std::mem::take(request.headers_mut()));
         *request.headers_mut() = headers;
-        self.send(request).await
+        let response = self.send(request).await?;
+        execution.received.add(response.status().as_u16());
+        Ok(response)
     }
 
-    /// Sends a request, and returns the response of its last send. A POST or PATCH without a key gets a random one.
+    /// Sends a request, and returns the response of its last send. A POST or PATCH without a key gets a random one, or
+    /// that of an equal request whose call has ended without a final answer.
     ///
     /// # Errors
     /// If the last send had no response.
@@ -143,12 +146,15 @@ impl<S: Clone> Outgoing<S> {
     {
         let needs_key =
             [Method::POST, Method::PATCH].contains(request.method()) && !request.headers().contains_key(KEY);
+        let execution = ReceivedStatuses::of_this_task();
+        let (taken, since) = needs_key.then(|| self.shared.unanswered.take_key(&request)).flatten().unzip();
         if needs_key {
-            self.check_random_key();
-            request.headers_mut().insert(KEY, self.new_key());
+            self.check_random_key(execution.is_some());
+            let key = taken.unwrap_or_else(|| self.new_key());
+            request.headers_mut().insert(KEY, key);
         }
         // It is dropped unanswered if the caller's own timeout cancels this call.
-        let pending = needs_key.then(|| self.shared.unanswered.begin(&request));
+        let pending = needs_key.then(|| self.shared.unanswered.begin(&request, since));
         let may_repeat = request.headers().contains_key(KEY) || request.method().is_idempotent();
         let host = request.uri().authority().map_or("", http::uri::Authority::as_str);
         self.with_budget(host, RetryBudget::record_send);
@@ -164,7 +170,10 @@ impl<S: Clone> Outgoing<S> {
             let Some(delay) = delay.filter(|_| self.with_budget(host, |budget| budget.try_resend(Moment::now())))
             else {
                 if let (Some(pending), Ok(response)) = (pending, &sent) {
-                    pending.end(advice::is_open(response.status(), response.headers()));
+                    pending.end(response.status(), response.headers());
+                }
+                if let (Some(received), Ok(response)) = (execution, &sent) {
+                    received.add(response.status().as_u16());
                 }
                 return sent.map_err(|cause| NoResponse { key: request.headers().get(KEY).cloned(), cause });
             };
@@ -190,8 +199,8 @@ impl<S: Clone> Outgoing<S> {
         tokio::time::timeout(self.attempt_timeout, sending).await?
     }
 
-    fn check_random_key(&self) {
-        if Execution::is_in_this_task() {
+    fn check_random_key(&self, is_in_execution: bool) {
+        if is_in_execution {
             self.shared.random_key_warning.call_once(|| {
                 tracing::warn!(
                     "a call of a protected request got a random key, so the next attempt would repeat its effect: use \

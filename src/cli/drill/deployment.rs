@@ -205,7 +205,10 @@ impl Deployment {
             Some(Outcome::Granted(grant)) if fencing(&grant).epoch == 0 => {
                 // Concurrent requests would wait for its lease. If the release fails, the lease ends the grant.
                 let (tenant, key) = (self.tenant.to_string(), payment.key.clone());
-                let _ = node.reservations().release(v1::ReleaseRequest { tenant, key, token: grant.token }).await;
+                let _ = node
+                    .reservations()
+                    .release(v1::ReleaseRequest { tenant, key, token: grant.token, ..Default::default() })
+                    .await;
                 Err(StepFailure::misconfigured(format!(
                     "{DRILL_ENDPOINT} is `local`, which guarantees nothing between regions: give it a policy of its \
                      own, see docs/operations/drills.md"
@@ -219,7 +222,7 @@ impl Deployment {
                 }
             }
             Some(Outcome::Replay(replay)) => Ok(DrillOutcome::Replay(replay.envelope.unwrap_or_default())),
-            Some(Outcome::Mismatch(_)) => Ok(DrillOutcome::Mismatch),
+            Some(Outcome::Mismatch(_) | Outcome::OtherCaller(_)) => Ok(DrillOutcome::Mismatch),
             Some(Outcome::InProgress(_)) => Ok(DrillOutcome::InProgress),
             Some(Outcome::OutcomeUnknown(_)) => Ok(DrillOutcome::OutcomeUnknown),
             Some(Outcome::InDoubt(_)) => return Ok(None),

@@ -6,7 +6,7 @@ use holdfast_client::http::{Limit, Profile, Refusal, Rules, Unavailable};
 use holdfast_client::keys::MAX_KEY_BYTES;
 use serde_json::{Map, Value, json};
 
-use super::terms::{Edition, Exceptions, Terms};
+use super::terms::{Exceptions, Terms};
 
 /// The beginning of the name of each component that is added.
 pub(super) const PREFIX: &str = "Holdfast";
@@ -35,13 +35,13 @@ pub(super) fn component_name(name: &str) -> String {
 }
 
 /// The headers that a caller sends.
-pub(super) fn parameters(terms: Terms, profile: Profile, edition: Edition) -> Vec<Value> {
+pub(super) fn parameters(terms: Terms, profile: Profile) -> Vec<Value> {
     let header = |name: &str, description: &str, schema: Value| json!({ "name": name, "in": "header", "required": terms.is_key_required, "description": description, "schema": schema });
     let key = format!(
         "A unique value for each operation, such as a UUID. Send the same key and the same request with every retry: \
          for {} {}",
         in_words(terms.retention_ms),
-        promise(if edition == Edition::First { Exceptions::default() } else { terms.exceptions })
+        promise(terms.exceptions)
     );
     let schema = json!({ "type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES });
     match profile {
@@ -63,20 +63,12 @@ pub(super) fn headers(of_success: bool, profile: Profile) -> impl Iterator<Item 
 }
 
 /// The schema of a refusal. `code` is no enumeration, since a generated client would crash on a code of a later release.
-pub(super) fn problem(edition: Edition) -> Value {
-    let (code, retryable) = match edition {
-        Edition::First => (
-            "The stable name of the problem, such as `key-reused`.".to_owned(),
-            "Whether a retry with the same key may get another response.",
-        ),
-        // A status that the service describes itself keeps its description, so only this list has all codes.
-        Edition::Current => (
-            format!("The stable name of the problem. {}", meanings(&possible_refusals())),
-            "Whether to retry soon, with the same key. `false` does not mean that the request has failed. After \
-             `outcome-unknown` it may have been executed: keep the key, and retry much later. After \
-             `replay-unavailable` it was executed.",
-        ),
-    };
+pub(super) fn problem() -> Value {
+    // A status that the service describes itself keeps its description, so only this list has all codes.
+    let code = format!("The stable name of the problem. {}", meanings(&possible_refusals()));
+    let retryable = "Whether to retry soon, with the same key. `false` does not mean that the request has failed. After \
+                     `outcome-unknown` it may have been executed: keep the key, and retry much later. After \
+                     `other-caller` and `handler-failed` look its result up. After `replay-unavailable` it was executed.";
     let member = |kind: &str, description: &str| json!({ "type": kind, "description": description });
     json!({
         "description": "A refusal that concerns the idempotency key, as in RFC 9457.",
@@ -123,6 +115,8 @@ pub(super) fn possible_refusals() -> Vec<Refusal> {
         Refusal::RequestTimeout { limit_ms },
         Refusal::KeyReused,
         Refusal::NotComparable,
+        Refusal::OtherCaller,
+        Refusal::HandlerFailed,
         Refusal::InProgress { retry_after_ms },
         Refusal::OutcomeUnknown { attempt: 1 },
         Refusal::InDoubt { retry_after_ms },

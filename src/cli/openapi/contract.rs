@@ -14,7 +14,7 @@ use super::additions::{self, ADDED, Object, REPLACES, TERMS, with};
 use super::components::{self, PROBLEM_TYPE, component_name, reference};
 use super::pointers::{self, local_pointer};
 use super::resolver::{Resolver, how_to_bundle, reference_of};
-use super::terms::{Edition, Terms};
+use super::terms::Terms;
 
 /// The name and the terms of each operation that changes something, by its pointer.
 pub(super) type Operations = BTreeMap<String, (String, Option<Terms>)>;
@@ -31,7 +31,6 @@ struct Writer<'a> {
     own: &'a Value,
     resolver: Resolver<'a>,
     rules: &'a Rules,
-    edition: Edition,
     /// The responses that operations share, by their names without the prefix.
     shared: BTreeMap<String, Value>,
     /// Those about the current operation.
@@ -47,18 +46,12 @@ pub(super) fn is_exempt(operation: &Value) -> bool {
 ///
 /// # Errors
 /// If a protected operation is malformed, or has a reference in place of something that has to change.
-pub(super) fn state(
-    document: &Value,
-    folder: &Path,
-    operations: &Operations,
-    rules: &Rules,
-    edition: Edition,
-) -> anyhow::Result<Stated> {
+pub(super) fn state(document: &Value, folder: &Path, operations: &Operations, rules: &Rules) -> anyhow::Result<Stated> {
     let mut own = additions::remove(document, operations.keys());
     pointers::remove_moves(&mut own, document)?;
     let (mut stated, mut warnings) = (own.clone(), BTreeMap::<_, Vec<_>>::new());
     let (resolver, refusals) = (Resolver::new(&own, folder), components::refusals(rules));
-    let mut writer = Writer { own: &own, resolver, rules, edition, shared: BTreeMap::new(), warnings: BTreeSet::new() };
+    let mut writer = Writer { own: &own, resolver, rules, shared: BTreeMap::new(), warnings: BTreeSet::new() };
     for (pointer, (name, terms)) in operations {
         let Some(terms) = terms else { continue };
         refuse_references(document, pointer).with_context(|| name.clone())?;
@@ -75,10 +68,8 @@ pub(super) fn state(
     if operations.values().any(|(_, terms)| terms.is_some()) {
         writer.add_components(map_at(stated.as_object_mut().context("it is no map")?, "components")?)?;
     }
-    if edition == Edition::Current {
-        for (warning, name) in writer.detach_referrers(&mut stated, operations)? {
-            warnings.entry(warning).or_default().push(name);
-        }
+    for (warning, name) in writer.detach_referrers(&mut stated, operations)? {
+        warnings.entry(warning).or_default().push(name);
     }
     let value = pointers::add_moves(&stated)?;
     pointers::check_targets(document, &value)?;
@@ -116,7 +107,7 @@ impl Writer<'_> {
         let mut parameters = parameter_list(operation.remove("parameters"))?;
         // The list of the path item does not change, so it may be a reference itself.
         let inherited = inherited.map(|list| self.inherited_parameters(list)).unwrap_or_default();
-        let wanted = components::parameters(terms, self.rules.profile(), self.edition);
+        let wanted = components::parameters(terms, self.rules.profile());
         for declared in &parameters {
             self.check_parameter(declared, &wanted)?;
         }
@@ -135,11 +126,6 @@ impl Writer<'_> {
     }
 
     fn inherited_parameters(&mut self, list: &Value) -> Vec<Value> {
-        if self.edition == Edition::First {
-            // It read no other file, and gave the operation a header of its own.
-            let is_local = |one: &&Value| self.resolver.resolve(one).is_ok_and(|found| !found.is_external());
-            return list.as_array().into_iter().flatten().filter(is_local).cloned().collect();
-        }
         match self.copy(list) {
             Ok(list) => list.as_array().cloned().unwrap_or_default(),
             Err(error) => {
@@ -248,9 +234,6 @@ impl Writer<'_> {
         let mut both = self.copy(fallback)?;
         let name = fallback_name(fallback, &both);
         add_refusal(both.as_object_mut().context("one of its responses is no map")?, refusal)?;
-        if self.edition == Edition::First {
-            return Ok(with(both, ADDED, true.into()));
-        }
         let [ours, own] =
             [refusal, &both].map(|one| one.get("description").and_then(Value::as_str).unwrap_or_default());
         let description =
@@ -279,11 +262,7 @@ impl Writer<'_> {
     }
 
     fn copy(&mut self, value: &Value) -> anyhow::Result<Value> {
-        let mut resolved = self.resolver.resolve(value)?;
-        if self.edition == Edition::First {
-            resolved.description = None;
-        }
-        resolved.into_copy()
+        self.resolver.resolve(value)?.into_copy()
     }
 
     /// Replaces each reference to a changed response or parameter by a copy of what it was. A GET that shares them with
@@ -329,7 +308,7 @@ impl Writer<'_> {
         let all = headers
             .map(|(name, header)| ("headers", name, header))
             .chain(self.shared.iter().map(|(name, response)| ("responses", name.as_str(), response.clone())))
-            .chain([("schemas", "Problem", components::problem(self.edition))]);
+            .chain([("schemas", "Problem", components::problem())]);
         for (section, name, component) in all {
             let name = component_name(name);
             if map_at(components, section)?.insert(name.clone(), with(component, ADDED, true.into())).is_some() {

@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use self::contract::{Operations, Stated};
 use self::source::Source;
-use self::terms::{Edition, Terms};
+use self::terms::Terms;
 use self::unmatched::Matcher;
 use crate::base::ids::{EndpointName, TenantId};
 use crate::base::{files, limits};
@@ -68,7 +68,7 @@ pub(crate) struct OpenApi {
     #[arg(long, value_name = "PATH", value_parser = base_path)]
     base_path: Option<String>,
 
-    /// Methods that the gateway or the middleware protects
+    /// Methods whose operations are described
     #[arg(long, value_name = "METHODS", value_delimiter = ',', default_value = "POST,PATCH", ignore_case = true)]
     #[arg(value_parser = ["POST", "PATCH", "PUT", "DELETE"])]
     methods: Vec<String>,
@@ -110,7 +110,7 @@ pub(crate) fn run(flags: &OpenApi) -> Result<Exit, CommandError> {
     let in_document = |error: anyhow::Error| CommandError::usage(error.context(flags.document.display().to_string()));
     let source = Source::parse(&text).map_err(in_document)?;
     let Described { value, protected, without_policy, changed, warnings } =
-        flags.describe(source.value(), &policies, Edition::Current).map_err(in_document)?;
+        flags.describe(source.value(), &policies).map_err(in_document)?;
     for warning in warnings {
         output::emit_stderr(&format!("holdfast: warning: {warning}"));
     }
@@ -122,14 +122,6 @@ pub(crate) fn run(flags: &OpenApi) -> Result<Exit, CommandError> {
     }
     let is_current = value == *source.value();
     if flags.check && !is_current {
-        if flags.describe(source.value(), &policies, Edition::First).is_ok_and(|first| first.value == *source.value()) {
-            output::emit_stderr(
-                "holdfast: warning: 0.8.0 wrote this document, and its descriptions may promise more than the policies \
-                 do: run this with --write",
-            );
-            output::emit_stderr(&format!("protected operations: {protected}; changed: 0"));
-            return Ok(Exit::Ok);
-        }
         let places = if changed.is_empty() { "components".to_owned() } else { list(&changed) };
         output::emit_stderr(&format!(
             "holdfast: the document differs from the policies in {places}: run this with --write"
@@ -162,7 +154,7 @@ impl OpenApi {
         Ok(files::read_text_from(std::io::stdin(), path, most)?)
     }
 
-    fn describe(&self, document: &Value, policies: &PolicySet, edition: Edition) -> anyhow::Result<Described> {
+    fn describe(&self, document: &Value, policies: &PolicySet) -> anyhow::Result<Described> {
         ensure!(document.is_object(), "it is no OpenAPI document: it has to begin with a map");
         ensure!(document.get("swagger").is_none(), "it is OpenAPI 2: convert it to version 3");
         let (mut all, mut without_policy) = (Operations::new(), Vec::new());
@@ -191,7 +183,7 @@ impl OpenApi {
         let in_flight = if self.in_flight == "locked" { InFlight::Locked } else { InFlight::Conflict };
         let rules = Rules::default().with_profile(self.profile).with_in_flight(in_flight);
         let folder = self.document.parent().unwrap_or(Path::new(""));
-        let Stated { value, warnings } = contract::state(document, folder, &all, &rules, edition)?;
+        let Stated { value, warnings } = contract::state(document, folder, &all, &rules)?;
         let matcher = Matcher { operations: &operations, methods: &self.methods, tenant: self.tenant.as_ref() };
         let warnings = warnings.into_iter().map(|(warning, names)| format!("{}: {warning}", list(&names)));
         let changed = all.iter().filter(|(pointer, _)| value.pointer(pointer) != document.pointer(pointer));

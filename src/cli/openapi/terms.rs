@@ -21,14 +21,6 @@ pub(super) struct Exceptions {
     pub(super) is_local: bool,
 }
 
-/// The form in which the contract is written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Edition {
-    /// That of 0.8.0. It is only compared, so that an upgrade does not fail a `--check` that has passed.
-    First,
-    Current,
-}
-
 impl Terms {
     pub(super) fn of(contract: &Contract) -> Self {
         let regrants = contract.on_lapse == OnLapse::Regrant;

@@ -68,7 +68,7 @@ fn stated(text: &str, policy: &str, flags: &str) -> anyhow::Result<String> {
     let line = Line::try_parse_from(format!("openapi - --policies - {flags}").split_whitespace())?;
     let policies = PolicySet::parse(&[PolicySource { name: "a.toml", text: policy }]).unwrap();
     let source = Source::parse(text)?;
-    splice::rewrite(&source, &line.flags.describe(source.value(), &policies, Edition::Current)?.value)
+    splice::rewrite(&source, &line.flags.describe(source.value(), &policies)?.value)
 }
 
 fn value_of(text: &str) -> Value {
@@ -157,7 +157,7 @@ fn only_the_named_methods_and_operations_that_are_not_exempt_are_described() {
 fn every_refusal_that_an_operation_can_get_is_described() {
     let described: Vec<_> = components::possible_refusals().iter().map(Refusal::code).collect();
     let others: Vec<_> = Refusal::CODES.into_iter().filter(|code| !described.contains(code)).collect();
-    assert_eq!(others, ["repeatability-unsupported", "route-unknown", "tunnel-refused"]);
+    assert_eq!(others, ["route-unknown", "tunnel-refused"]);
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub(super) async fn reserve(store: &Store, key: &str, lease_ms: u32) -> Result<O
         Some(Outcome::Granted(grant)) => Ok(Some(grant.token)),
         Some(Outcome::Replay(_) | Outcome::Expired(_)) => Ok(None),
         Some(Outcome::InProgress(_) | Outcome::OutcomeUnknown(_)) => Err(Setback::changed()),
-        Some(Outcome::Mismatch(_)) => Err(Setback::Refused(BOUND.to_owned())),
+        Some(Outcome::Mismatch(_) | Outcome::OtherCaller(_)) => Err(Setback::Refused(BOUND.to_owned())),
         Some(Outcome::Limited(limited)) => Err(Setback::limited(&limited)),
         Some(Outcome::InDoubt(_) | Outcome::Superseded(_)) | None => {
             Err(Setback::Refused("it cannot be granted now: see `holdfast ctl doubt`".to_owned()))

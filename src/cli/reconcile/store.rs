@@ -186,7 +186,9 @@ impl Store {
             Some(Outcome::Granted(_) | Outcome::InProgress(_) | Outcome::OutcomeUnknown(_) | Outcome::Replay(_)) => {
                 Ok(())
             }
-            Some(Outcome::Mismatch(_)) => Err("the key is bound to a request: reconcile again".to_owned()),
+            Some(Outcome::Mismatch(_) | Outcome::OtherCaller(_)) => {
+                Err("the key is bound to a request: reconcile again".to_owned())
+            }
             Some(Outcome::Expired(_)) => Err("the key has expired, so its retries are refused anyway".to_owned()),
             Some(Outcome::Limited(limited)) => {
                 Err(format!("the limit {} is reached: apply again later", limited.limit))

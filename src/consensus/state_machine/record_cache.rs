@@ -87,7 +87,7 @@ mod tests {
         let attempt = Attempt {
             token: FencingToken { epoch: Epoch::FIRST, sequence: 1 },
             number: 1,
-            fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into() },
+            fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into(), owner: None },
             nonce: None,
             flagged: false,
             phase: Phase::Held { lease_ms: 1_000, lease_revision: 0 },

@@ -116,7 +116,7 @@ impl<'a> KeyUse<'a> {
             | ReserveOutcome::Replay(_)
             | ReserveOutcome::InProgress { .. }
             | ReserveOutcome::OutcomeUnknown { .. } => Some(Self::Retry),
-            ReserveOutcome::Mismatch => Some(Self::Mismatch),
+            ReserveOutcome::Mismatch | ReserveOutcome::OtherCaller => Some(Self::Mismatch),
             ReserveOutcome::InDoubt { .. }
             | ReserveOutcome::Superseded { .. }
             | ReserveOutcome::Expired

@@ -58,6 +58,8 @@ pub(crate) struct EffectivePolicy<'a> {
     pub(crate) name: Option<&'a PolicyName>,
     pub(crate) contract: &'a Contract,
     pub(crate) terms: GrantTerms,
+    /// Neither the endpoint's policy nor that of the call's path has chosen `hold`.
+    pub(crate) holds_by_default: bool,
     /// Number of the fingerprint selection.
     pub(crate) selection: u32,
 }
@@ -165,6 +167,7 @@ impl PolicyCache {
             name: found.map(|(name, _)| name),
             contract,
             terms: contract.terms(parsed.revision),
+            holds_by_default: contract.holds_by_default,
             selection,
         }
     }

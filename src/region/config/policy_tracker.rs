@@ -19,7 +19,7 @@ use crate::base::peer_proto::v1::{MissedPolicy, PolicyUse};
 use crate::region::calls::ReserveCall;
 use crate::rules::policy::contract::Contract;
 use crate::rules::policy::coverage::{
-    CallNames, Coverage, MissCause, holding_rule_with_method, is_protected_by_default, write_method,
+    CallNames, Coverage, MissCause, holding_rule_with_method, requires_key_by_default, write_method,
 };
 use crate::rules::policy::pattern::Pattern;
 use crate::rules::policy::set::PolicySet;
@@ -100,7 +100,7 @@ impl PolicyTracker {
             let Some(rule) = holding_rule_with_method(policies, tenant.as_ref(), endpoint) else { continue };
             let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
             // With a protected method they were in the stage `off`, perhaps that of the previous revision.
-            let is_protected = write_method(endpoint).is_some_and(is_protected_by_default)
+            let is_protected = write_method(endpoint).is_some_and(requires_key_by_default)
                 || state.has_applied(rule.name, &rule.target.pattern);
             // A route that is `off` is a deliberate exception to a pattern such as `POST /*`.
             let is_exception = rule.target.pattern.as_endpoint().as_str().contains('*');

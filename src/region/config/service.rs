@@ -24,6 +24,7 @@ use crate::rules::cluster_config::state::{AllowedTenants, Revision};
 use crate::rules::cluster_config::{self, ClusterConfig};
 use crate::rules::policy::Severity;
 use crate::rules::policy::contract::Contract;
+use crate::rules::policy::endpoint_names::without_user_data;
 use crate::rules::policy::path_policy::{JOB_PATH, NamedEndpoint, terms_at_path};
 use crate::rules::policy::set::PolicySet;
 use crate::rules::traffic::Report;
@@ -96,9 +97,19 @@ impl ConfigService {
         }
         let of_path =
             call.path.as_ref().and_then(|path| self.policies.of_path(&parsed, (tenant, &call.endpoint), path));
-        named.terms =
-            of_path.map_or(named.terms, |of_path| terms_at_path(named.contract, of_path, named.terms.policy_revision));
+        if let Some(of_path) = of_path {
+            named.terms = terms_at_path(named.contract, of_path, named.terms.policy_revision);
+            named.holds_by_default &= !of_path.insists_on_hold();
+        }
         Ok(then(named, &config))
+    }
+
+    /// The name under which an endpoint is stored and counted, if that is not its own: see [`without_user_data`].
+    pub(crate) fn stored_name(&self, tenant: Option<&TenantId>, endpoint: &EndpointName) -> Option<EndpointName> {
+        // Without policies no key is granted, so no record gets a name that has lost its policy.
+        without_user_data(endpoint, |name| {
+            self.active_policies().and_then(|parsed| parsed.policies.find(tenant, name).map(|(name, _)| name.clone()))
+        })
     }
 
     /// Records which policies the call of a client gets, for the judgement of health.

@@ -105,7 +105,7 @@ impl KeyService {
 
     /// Verifies a token and returns its claims. Waits for a cluster key that this node may not have applied yet: only a
     /// node that has applied all of them calls a token invalid.
-    async fn verify_token(&self, key: &RecordKey, token: &str, until: Monotonic) -> Result<Claims, Failure> {
+    pub(crate) async fn verify_token(&self, key: &RecordKey, token: &str, until: Monotonic) -> Result<Claims, Failure> {
         let is_verified = |verified: &Result<Claims, VerifyError>| !matches!(verified, Err(VerifyError::NewerKey(_)));
         let verify_with_latest = || {
             self.refresh_cluster_keys();
@@ -261,8 +261,11 @@ impl KeyService {
         let mut checkpoint = call.checkpoint.clone();
         let command = |token| {
             // A replica of an older program would store a checkpoint that the others ignore.
-            if self.config.cluster_config().version.has_saga_stages() {
-                checkpoint.saga_stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data).map(Box::new);
+            let version = self.config.cluster_config().version;
+            if version.has_saga_stages() {
+                let stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data);
+                checkpoint.saga_stage =
+                    stage.map(|stage| Box::new(SagaStage { is_kept: version.keeps_sagas(), ..stage }));
             } else if SagaStage::of(token, &checkpoint.name, &checkpoint.data).is_some() {
                 // Clients do not warn of a saga's lost send, because they rely on the store to keep the order.
                 static WARNING: std::sync::Once = std::sync::Once::new();

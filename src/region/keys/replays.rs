@@ -2,7 +2,7 @@
 
 use holdfast_client::http::{Unavailable, encode_outcome};
 
-use crate::base::ids::{Digest, Epoch, RecordKey};
+use crate::base::ids::{Digest, Epoch, Fingerprint, RecordKey};
 use crate::base::limits;
 use crate::base::telemetry::metrics::Overload;
 use crate::region::calls::{Envelope, KeyDetails, Replay, ReserveCall, ReserveOutcome};
@@ -14,6 +14,7 @@ use crate::rules::multi_region::attempt::GrantName;
 use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::multi_region::verdicts;
 use crate::rules::policy::Consistency;
+use crate::rules::policy::endpoint_names::without_user_data;
 use crate::rules::policy::response_filter::WITHHELD;
 use crate::rules::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
 use crate::rules::reservation::record::{GrantTerms, RecordState, StoredAnswer};
@@ -88,6 +89,7 @@ impl Partition {
             Some(KeyReply::Replay(answer)) => self.load_replay(&call.key, &answer),
             Some(KeyReply::OtherMethod(_)) if is_sealed(record, call) => self.replay_seal(&call.key, record),
             Some(KeyReply::Mismatch) => Ok(Some(ReserveOutcome::Mismatch)),
+            Some(KeyReply::OtherCaller) => Ok(Some(ReserveOutcome::OtherCaller)),
             Some(KeyReply::OtherMethod(method)) => Err(Failure::OtherMethod(method)),
             Some(_) | None => Ok(None),
         }
@@ -172,7 +174,10 @@ impl LeaderCall<'_> {
 pub(super) fn is_sealed(record: &Record, call: &ReserveCall) -> bool {
     let executed =
         record.answer.and_then(|answer| record.attempts.iter().find(|attempt| attempt.token == answer.token));
-    record.endpoint == call.endpoint && executed.is_some_and(|attempt| *attempt.fingerprint.digest == *SEAL_FINGERPRINT)
+    // A seal may be older than the rule that takes user data out of names.
+    let is_named = || without_user_data(&record.endpoint, |_| ()).is_some_and(|name| name == call.endpoint);
+    executed.is_some_and(|attempt| *attempt.fingerprint.digest == *SEAL_FINGERPRINT)
+        && (record.endpoint == call.endpoint || is_named())
 }
 
 /// Whether the state of a key can be returned. "Nothing was executed" is not certain while an unsettled or lost epoch
@@ -195,7 +200,7 @@ pub(crate) fn reserve_command(
     doubt: Doubt,
 ) -> KeyCommand {
     let reserve = Reserve {
-        fingerprint: call.fingerprint.clone(),
+        fingerprint: Fingerprint { owner: call.owner(), ..call.fingerprint.clone() },
         endpoint: call.endpoint.clone(),
         terms,
         nonce: call.nonce.clone(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::{FingerprintMethod, HomeId};
+use crate::base::ids::{CallerDigest, Fingerprint, FingerprintMethod, HomeId};
 use crate::base::limits;
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::region::admission::client_anomalies::KeyUse;
@@ -30,9 +30,12 @@ use crate::rules::multi_region::attempt::GrantName;
 use crate::rules::multi_region::placement::Placement;
 use crate::rules::multi_region::registration::Origin;
 use crate::rules::multi_region::steps::{Event, Finding, Progress, Step};
-use crate::rules::reservation::command::CommandKind;
+use crate::rules::reservation::command::{ClaimScope, CommandKind};
 use crate::rules::reservation::presume::Intent;
 use crate::rules::reservation::{KeyReply, Record};
+
+/// The worker in the history of a saga that its caller's retry has resumed.
+const RETRY_AS_WORKER: &str = "retry";
 
 /// The end of a step: the response of the call, or what decides its next step.
 type Stepped<'a> = ControlFlow<Located<ReserveOutcome>, Event<LeaderCall<'a>, Proposal>>;
@@ -215,8 +218,23 @@ impl<'a> ReserveRun<'a> {
             return Ok(Break(ReserveOutcome::Expired));
         }
         let doubt = served.doubt(&self.terms, earlier_epochs, self.is_client_ahead);
-        let command = reserve_command(call, record.as_ref(), (served.scope.epoch(), self.terms.policy.terms), doubt);
-        let preview = partition.read(partition.group.preview(&call.key, &call.endpoint, record.as_ref(), &command))?;
+        let mut command =
+            reserve_command(call, record.as_ref(), (served.scope.epoch(), self.terms.policy.terms), doubt);
+        let resumed = record.as_ref().filter(|_| self.terms.resumes_sagas).and_then(Record::as_resumable_saga);
+        let decided = resumed.as_ref().or(record.as_ref());
+        let preview = partition.read(partition.group.preview(&call.key, &call.endpoint, decided, &command))?;
+        if resumed.is_some() {
+            // Apply would refuse a Reserve of the held key, so the retry claims it as a worker would.
+            let (nonce, lease_ms) = (call.nonce.clone(), Some(self.terms.policy.terms.lease_ms));
+            command.kind = CommandKind::Claim {
+                scope: ClaimScope::OutcomeUnknown,
+                nonce,
+                lease_ms,
+                worker: RETRY_AS_WORKER.into(),
+            };
+        } else if let CommandKind::Reserve(reserve) = &mut command.kind {
+            reserve.fingerprint.owner = self.stored_owner();
+        }
         let is_new = record.is_none() && tokens.is_empty();
         let is_bound = record.as_ref().is_some_and(Record::is_bound);
         // A completed key stays completed. Any other state may have changed under a newer leader that this node has not
@@ -263,7 +281,7 @@ impl<'a> ReserveRun<'a> {
     async fn ask(&mut self, served: &mut LeaderCall<'_>) -> Result<Found, Failure> {
         self.confirmed = None;
         let intent = self.service.config.cluster_config().version.has_presumed_grants().then(|| Intent {
-            fingerprint: self.call.fingerprint.clone(),
+            fingerprint: Fingerprint { owner: self.stored_owner(), ..self.call.fingerprint.clone() },
             endpoint: self.call.endpoint.clone(),
             terms: self.terms.policy.terms,
             at: self.partition.group.state().log_time,
@@ -275,7 +293,15 @@ impl<'a> ReserveRun<'a> {
     /// Commits a grant. Apply decides again, so the outcome may be another.
     async fn grant(&mut self, served: &mut LeaderCall<'_>, proposal: Proposal) -> Result<Found, Failure> {
         let led_at = clock::monotonic();
-        let reply = served.propose(&self.call.key, proposal.command, Bytes::new()).await?;
+        #[expect(clippy::wildcard_enum_match_arm, reason = "only the claim of a saga has replies of its own")]
+        let reply = match served.propose(&self.call.key, proposal.command, Bytes::new()).await? {
+            KeyReply::Claimed(grant) if grant.fingerprint.digest == self.call.fingerprint.digest => {
+                KeyReply::Granted(grant)
+            }
+            // A claim is no compare-and-set: since the read, the key has changed or become another request's.
+            KeyReply::Claimed(_) | KeyReply::NotClaimable(_) => KeyReply::Raced,
+            reply => reply,
+        };
         served.registration = None;
         if let Some(permit) = self.grant_permit.take() {
             permit.committed(clock::monotonic());
@@ -337,6 +363,11 @@ impl<'a> ReserveRun<'a> {
             self.service.clients_ahead.report(call, self.partition);
         }
         Ok(outcome.map_or(Continue(Finding::Outdated), Break))
+    }
+
+    /// The owner that a grant records. A replica of an older program would drop it, and so differ from the others.
+    fn stored_owner(&self) -> Option<CallerDigest> {
+        self.call.owner().filter(|_| self.service.config.cluster_config().version.has_owners())
     }
 
     /// How long the call may still wait, if it has found another attempt in flight.

@@ -25,7 +25,7 @@ use crate::rules::multi_region::route::LocalReason;
 use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::policy::{Consistency, FailMode, Severity};
 use crate::rules::reservation::command::Doubt;
-use crate::rules::reservation::record::GrantTerms;
+use crate::rules::reservation::record::{GrantTerms, OnLapse};
 use crate::rules::reservation::reply::Grant;
 use crate::rules::reservation::{KeyReply, Record};
 use crate::storage::encryption::Vault;
@@ -35,6 +35,8 @@ pub(super) struct ReserveTerms {
     pub(super) policy: GrantPolicy,
     limits: KeyLimits,
     severity: Severity,
+    /// A held key with the checkpoint of a saga is granted to its retry.
+    pub(super) resumes_sagas: bool,
     /// Why the policies cannot be read. Then no new grant is made.
     policy_error: Option<Failure>,
 }
@@ -47,18 +49,26 @@ impl KeyService {
             let tenant = config.tenants.get(&call.key.tenant).map(|tenant| tenant.limits).unwrap_or_default();
             let limits = KeyLimits { tenant, endpoint: named.contract.limits.clone() };
             let severity = named.contract.severity;
+            let is_repeated = call.is_repeatable && named.holds_by_default;
+            let on_lapse = if is_repeated { OnLapse::Regrant } else { named.terms.on_lapse };
             let policy = GrantPolicy {
-                terms: GrantTerms { lease_ms, ..named.terms },
+                terms: GrantTerms { lease_ms, on_lapse, ..named.terms },
                 consistency: named.contract.consistency,
                 fails_open: named.contract.fail == FailMode::Open,
             };
-            ReserveTerms { policy, limits, severity, policy_error: None }
+            ReserveTerms { policy, limits, severity, resumes_sagas: named.holds_by_default, policy_error: None }
         });
         terms.unwrap_or_else(|error| {
             let severity = self.config.unnamed_severity();
             let terms = severity.terms();
             let policy = GrantPolicy { terms, consistency: Consistency::Local, fails_open: false };
-            ReserveTerms { policy, limits: KeyLimits::default(), severity, policy_error: Some(error) }
+            ReserveTerms {
+                policy,
+                limits: KeyLimits::default(),
+                severity,
+                resumes_sagas: false,
+                policy_error: Some(error),
+            }
         })
     }
 
@@ -164,6 +174,7 @@ impl KeyService {
             attempt: grant.attempt,
             checkpoint: grant.checkpoint,
             possible_duplicate: grant.possible_duplicate,
+            holds: grant.holds,
             repeated: grant.repeated,
             fingerprint: grant.fingerprint,
             endpoint: grant.endpoint,
@@ -264,6 +275,7 @@ impl LeaderCall<'_> {
                 return self.partition.replay_seal(&call.key, &sealed);
             }
             KeyReply::Mismatch => ReserveOutcome::Mismatch,
+            KeyReply::OtherCaller => ReserveOutcome::OtherCaller,
             KeyReply::OtherMethod(method) => return Err(Failure::OtherMethod(method)),
             KeyReply::InProgress => ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) },
             KeyReply::OutcomeUnknown { attempt, mut checkpoint } => {

@@ -106,6 +106,7 @@ mod tests {
 
     fn token(tokens: &TokenSigner) -> String {
         let grant = Grant {
+            holds: false,
             token: FencingToken { epoch: Epoch(1), sequence: 1 },
             lease_ms: 1,
             lease_revision: 0,
@@ -113,7 +114,7 @@ mod tests {
             checkpoint: None,
             possible_duplicate: false,
             repeated: false,
-            fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into() },
+            fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into(), owner: None },
             endpoint: EndpointName::parse("default").unwrap(),
             policy_revision: 0,
         };

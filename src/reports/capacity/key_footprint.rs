@@ -57,7 +57,7 @@ impl KeyFootprint {
     /// Reserves and completes a key. `None` if a decision refuses it, which does not happen for a new key.
     #[must_use]
     pub fn of(request: &KeyRequest) -> Option<Self> {
-        let fingerprint = Fingerprint { version: 1, selection: 1, digest: request.fingerprint.into() };
+        let fingerprint = Fingerprint { version: 1, selection: 1, digest: request.fingerprint.into(), owner: None };
         let nonce = Nonce::parse(&request.nonce).ok();
         let context = |step: u64| KeyContext {
             open_epoch: Some(Epoch::FIRST),

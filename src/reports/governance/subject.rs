@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use holdfast_client::http::RECEIVERS_ENDPOINT;
-
 use super::Evidence;
 use super::evidence::{Scope, Stored};
 use super::exercises::DRILL_ENDPOINT;
@@ -17,14 +15,18 @@ use crate::rules::policy::set::Rule;
 use crate::rules::policy::{Severity, Stage};
 use crate::rules::traffic::{Counts, Day, EndpointId, OTHER, TrafficSummary};
 
+/// Stored keys have this endpoint if middleware before 0.10.0 wrote them for the receivers of a webhook. No request has it.
+const RECEIVERS_ENDPOINT: &str = "(webhook receivers)";
+
 /// Verdicts that the store gives after it has compared a request with its key.
-const DECIDED: [&str; 9] = [
+const DECIDED: [&str; 10] = [
     "executed",
     "replayed",
     "released",
     "unknown",
     "unrecorded",
     "key-reused",
+    "other-caller",
     "in-progress",
     "outcome-unknown",
     "replay-unavailable",

@@ -13,6 +13,7 @@
 //! | 14 | 0.5.0 | ended records are stored by their expiry; policies that store cookies |
 //! | 15 | 0.6.0 | a saga's checkpoints have an order |
 //! | 16 | 0.8.0 | policies that name the client's header, or limit the rate of a scope |
+//! | 17 | 0.10.0 | a key belongs to its caller; an unfinished saga does not expire |
 
 use std::fmt;
 
@@ -28,7 +29,7 @@ impl ClusterVersion {
     /// The first version whose nodes store ended records by their expiry.
     pub const RECORDS_BY_EXPIRY: Self = Self(14);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(16);
+    pub const NEWEST: Self = Self(17);
 
     /// Whether nodes keep their Raft log in segment files.
     #[must_use]
@@ -75,6 +76,16 @@ impl ClusterVersion {
     /// Whether every node parses the fields `client_header` and `limits.keys_per_second_per_scope` of a policy.
     pub(crate) const fn has_caller_fields(self) -> bool {
         self.0 >= 16
+    }
+
+    /// Whether every node stores the caller that a key belongs to.
+    pub(crate) const fn has_owners(self) -> bool {
+        self.0 >= 17
+    }
+
+    /// Whether every node keeps the key of an unfinished saga beyond its retention.
+    pub(crate) const fn keeps_sagas(self) -> bool {
+        self.0 >= 17
     }
 
     /// Whether a Claim may take keys whose outcome is not unknown.

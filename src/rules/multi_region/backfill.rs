@@ -107,7 +107,7 @@ mod tests {
     }
 
     fn fingerprint() -> Fingerprint {
-        Fingerprint { version: 0, selection: 0, digest: [7].into() }
+        Fingerprint { version: 0, selection: 0, digest: [7].into(), owner: None }
     }
 
     fn reserve(known: Option<FencingToken>) -> CommandKind {

@@ -23,7 +23,7 @@ use crate::rules::multi_region::attempt::{
 use crate::rules::multi_region::conflicts::Conflict;
 use crate::rules::multi_region::registration::Origin;
 use crate::rules::multi_region::state::DecisionLimits;
-use crate::rules::reservation::record::{GrantTerms, OnLapse};
+use crate::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 
 /// The merged record of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -304,7 +304,8 @@ impl MergedRecord {
     /// When the record expires (R15): one retention after the last change, the completion or the key's own time,
     /// whichever is latest. `key_time_ms` is in milliseconds since the Unix epoch.
     ///
-    /// `None` while a grant of a key without an answer is in progress, or lapsed under `on_lapse = "hold"`. Beside an
+    /// `None` while a grant of a key without an answer is in progress or lapsed under `on_lapse = "hold"`, and
+    /// while its saga is unfinished. Beside an
     /// answer, a grant in progress keeps the record for one lease at the most. A `local` grant counts as lapsed: if its
     /// region is lost, no outcome is ever reported (R17).
     #[must_use]
@@ -316,7 +317,8 @@ impl MergedRecord {
             ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed => terms.on_lapse == OnLapse::Hold,
             ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => false,
         });
-        if waits && answer.is_none() {
+        let checkpoint = self.checkpoint_update.as_ref().and_then(|update| update.checkpoint.as_ref());
+        if (waits || checkpoint.is_some_and(Checkpoint::is_kept)) && answer.is_none() {
             return None;
         }
         let running = self.attempts.iter().map(|attempt| match attempt.phase {

@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn fingerprint() -> Fingerprint {
-        Fingerprint { version: 0, selection: 0, digest: [7].into() }
+        Fingerprint { version: 0, selection: 0, digest: [7].into(), owner: None }
     }
 
     fn completion(sequence: u64, envelope: u8, retention_ms: u64) -> Complete {

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use holdfast_client::fingerprint::{FingerprintError, MAX_MEMBERS, Members, Parameters, Pointer, Selection};
-use holdfast_client::http::is_never_stored;
+use holdfast_client::http::{ALL_HEADERS, is_never_stored};
 
 use crate::base::limits;
 use crate::base::time::Span;
@@ -39,6 +39,9 @@ pub struct Contract {
     pub fail: FailMode,
     /// What happens to a key when its lease ends without an outcome.
     pub on_lapse: OnLapse,
+    /// `on_lapse` is `hold` only because the severity is `high`: middleware stores a 5xx, a saga resumes, and a program may
+    /// say that its work is safe to repeat.
+    pub holds_by_default: bool,
     /// The lease of a grant, in milliseconds.
     pub lease_ms: u32,
     /// How long a completed record is kept, in milliseconds.
@@ -66,6 +69,16 @@ impl Contract {
     #[must_use]
     pub fn is_stopped_by_doubt(&self) -> bool {
         self.severity == Severity::Critical && self.fail == FailMode::Closed
+    }
+
+    /// Whether someone has chosen `hold`, by the severity `critical` or by writing it. No program can overrule that.
+    pub(crate) fn insists_on_hold(&self) -> bool {
+        self.on_lapse == OnLapse::Hold && !self.holds_by_default
+    }
+
+    /// Whether this response header is stored.
+    pub(crate) fn stores_header(&self, name: &str) -> bool {
+        self.headers.contains(name) || (name != "set-cookie" && self.headers.contains(ALL_HEADERS))
     }
 
     /// Validates a complete document: one in which every field that has a default is set.
@@ -115,6 +128,7 @@ impl Contract {
                 consistency: document.consistency?,
                 fail: document.fail?,
                 on_lapse: document.on_lapse?,
+                holds_by_default: document.severity == Severity::High && document.on_lapse? == OnLapse::Hold,
                 lease_ms: lease_ms?,
                 retention_ms: retention_ms?,
                 retry_window_ms,

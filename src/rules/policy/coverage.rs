@@ -9,7 +9,6 @@ use crate::rules::policy::Stage;
 use crate::rules::policy::contract::Contract;
 use crate::rules::policy::path_policy::NamedEndpoint;
 use crate::rules::policy::set::{PolicySet, Rule};
-use crate::rules::reservation::record::OnLapse;
 
 /// The endpoint of a call that names none.
 pub const DEFAULT_ENDPOINT: &str = "default";
@@ -52,10 +51,10 @@ pub struct Coverage<'a> {
     pub may_be_outdated: bool,
 }
 
-/// Whether a policy promises that no retry runs after a failure.
+/// Whether a policy promises that no retry runs after a failure, whatever the program says.
 #[must_use]
 pub fn holds_keys(contract: &Contract) -> bool {
-    contract.on_lapse == OnLapse::Hold && contract.stage > Stage::Observe
+    contract.insists_on_hold() && contract.stage > Stage::Observe
 }
 
 /// The method that an endpoint or a pattern begins with, if it changes something.
@@ -64,8 +63,8 @@ pub(crate) fn write_method(endpoint: &EndpointName) -> Option<&'static str> {
     ["POST", "PATCH", "PUT", "DELETE"].into_iter().find(|known| known.eq_ignore_ascii_case(method))
 }
 
-/// Whether gateway and middleware protect a method unless their settings list others.
-pub(crate) fn is_protected_by_default(method: &str) -> bool {
+/// Whether a stage can require a key of this method, unless the settings of gateway or middleware list others.
+pub(crate) fn requires_key_by_default(method: &str) -> bool {
     matches!(method, "POST" | "PATCH")
 }
 
@@ -95,7 +94,7 @@ impl<'a> CallNames<'a> {
         let own = policies.find_rule(Some(self.tenant), self.endpoint);
         let of_path = self.path.and_then(|path| named.path_policy(path));
         let is_held = !self.is_observed
-            && (own.map_or(defaults, contract_of).on_lapse == OnLapse::Hold
+            && (own.map_or(defaults, contract_of).insists_on_hold()
                 || of_path.is_some_and(|rule| named.adds_hold(&rule)));
         // An endpoint's own policy is a deliberate exception to a pattern, but hardly to a policy that spells the path out.
         let outranked = || named.rule_at(self.path?).filter(|rule| rule.target.pattern.is_name());

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_client::http::{STORED_HEADERS, UNSTORED_STATUSES};
+use holdfast_client::http::{ALL_HEADERS, UNSTORED_STATUSES};
 use serde_json::Value;
 
 use crate::base::limits;
@@ -138,14 +138,12 @@ pub struct ResponseFields {
     #[schemars(length(max = limits::MAX_POLICY_STATUSES), inner(regex(pattern = "^[2-5](xx|[0-9][0-9])$")))]
     pub statuses: Option<Vec<String>>,
 
-    /// Exceptions from `statuses`: responses that are returned but not stored. After the default ones, the client sends
-    /// the same key again, and the request has to be executed then: later, at another address (307, 308), or once the
-    /// client has done what the response requires, such as a payment (402)
+    /// Exceptions from `statuses`: responses that are returned but not stored. A 4xx among them releases the key. A list
+    /// replaces the default, so repeat what you need of that
     #[schemars(length(max = limits::MAX_POLICY_STATUSES), inner(regex(pattern = "^[2-5](xx|[0-9][0-9])$")))]
     pub skip_statuses: Option<Vec<String>>,
 
-    /// Headers that are stored and replayed. The default includes those of CORS, so that a script that could read the
-    /// first response can read its replay
+    /// Headers that are stored and replayed. `*` stands for all that can be, except `set-cookie`
     #[schemars(length(max = limits::MAX_HEADERS))]
     pub headers: Option<Vec<String>>,
 
@@ -249,7 +247,7 @@ impl Document {
         const HOUR_MS: u64 = 3_600_000;
         let (consistency, fail, on_lapse, retention_ms) = match severity {
             Severity::Critical => (Consistency::Home, FailMode::Closed, OnLapse::Hold, 7 * 24 * HOUR_MS),
-            Severity::High => (Consistency::Home, FailMode::Closed, OnLapse::Regrant, 3 * 24 * HOUR_MS),
+            Severity::High => (Consistency::Home, FailMode::Closed, OnLapse::Hold, 3 * 24 * HOUR_MS),
             Severity::Medium => (Consistency::Home, FailMode::Open, OnLapse::Regrant, 24 * HOUR_MS),
             Severity::Low => (Consistency::Local, FailMode::Open, OnLapse::Regrant, HOUR_MS),
         };
@@ -273,7 +271,7 @@ impl Document {
             response: ResponseFields {
                 statuses: texts(&["2xx", "3xx", "4xx"]),
                 skip_statuses: Some(UNSTORED_STATUSES.iter().map(u16::to_string).collect()),
-                headers: texts(STORED_HEADERS),
+                headers: texts(&[ALL_HEADERS]),
                 max_body_bytes: u64::try_from(limits::DEFAULT_ENVELOPE_BODY_BYTES).ok(),
                 ..ResponseFields::default()
             },
@@ -294,8 +292,15 @@ impl Document {
     /// # Errors
     /// All values that are out of bounds or meaningless.
     pub fn complete(&self) -> Result<CompletePolicy, Vec<FieldError>> {
-        let document = self.clone().with_defaults_from(Self::defaults(self.severity));
-        Ok(CompletePolicy { contract: Contract::validate(&document)?, document })
+        let mut defaults = Self::defaults(self.severity);
+        // A region cannot hold a key that another one grants, so the default would silently turn `local` into `home`.
+        if self.severity == Severity::High && self.consistency == Some(Consistency::Local) {
+            defaults.on_lapse = Some(OnLapse::Regrant);
+        }
+        let document = self.clone().with_defaults_from(defaults);
+        let mut contract = Contract::validate(&document)?;
+        contract.holds_by_default &= self.on_lapse.is_none();
+        Ok(CompletePolicy { document, contract })
     }
 
     /// Validates a document of defaults.
@@ -396,7 +401,7 @@ mod tests {
         // Severity, consistency, fail, on_lapse, lease, retention. All other defaults are the same.
         let expected = [
             "critical home closed hold 30s 7d",
-            "high home closed regrant 30s 3d",
+            "high home closed hold 30s 3d",
             "medium home open regrant 30s 1d",
             "low local open regrant 30s 1h",
         ];
@@ -421,11 +426,8 @@ mod tests {
             assert_eq!((rules.stage(), rules.fail(), rules.on_lapse()), expected, "{severity}");
             assert_eq!(rules.window().as_millis(), u128::from(contract.retention_ms));
             assert_eq!(rules.max_response_bytes() as u64, contract.max_body_bytes);
-            let statuses = (100..=599).filter_map(|status| ::http::StatusCode::from_u16(status).ok());
-            let stored = statuses.filter(|status| rules.stores_status(*status)).map(|status| status.as_u16());
-            assert!(stored.eq(contract.statuses.iter().copied()), "{severity}");
-            assert!(contract.headers.iter().all(|name| STORED_HEADERS.contains(&name.as_str())));
-            assert_eq!(contract.headers.len(), STORED_HEADERS.len());
+            assert_eq!(rules.holds_by_default(), contract.holds_by_default, "{severity}");
+            assert!(contract.stores_header("x-any") && rules.stores_header(&::http::HeaderName::from_static("x-any")));
         }
     }
 

@@ -9,7 +9,6 @@ use std::fmt;
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::base::time::Span;
 use crate::rules::policy::contract::Contract;
-use crate::rules::policy::coverage::{is_protected_by_default, write_method};
 use crate::rules::policy::document::Document;
 use crate::rules::policy::pattern::Pattern;
 use crate::rules::policy::set::{Policy, PolicySet, Rule};
@@ -140,9 +139,6 @@ codes! {
         "Two policies are equally specific for one request, as `GET /v1/{id}` and `GET /v1/{name}` are: the one \
          with the worse severity applies";
     FileWithoutPolicy = "file-without-policy", Warning, "A file without a policy";
-    MethodNotProtected = "method-not-protected", Note,
-        "An endpoint with PUT or DELETE: gateway and middleware protect only POST and PATCH, unless `protect` or \
-         `methods` lists more";
 }
 
 /// One finding.
@@ -235,7 +231,7 @@ fn severity(contract: &Contract, found: Reporter<'_>) {
             (FailMode::Closed, Consistency::Local) => "a region cannot hold keys of others, so local is served as home",
             (FailMode::Closed, Consistency::Home | Consistency::Global) => return,
         };
-        if contract.on_lapse == OnLapse::Hold {
+        if contract.insists_on_hold() {
             let text = format!("a lapsed key is held, but {but}: change one of the two fields");
             found(Code::HoldButDuplicates, "on_lapse", text);
         }
@@ -414,8 +410,9 @@ fn responses(contract: &Contract, found: Reporter<'_>) {
         let text = "has no 2xx status, so no successful response is replayed: add \"2xx\"";
         found(Code::SuccessNotStored, "response.statuses", text.to_owned());
     }
+    // Without a list of the policy's own, `Retry-After` decides whether such a response is stored.
     let passing = |status: &&u16| matches!(**status, 408 | 425 | 429 | 500..=599);
-    let stored: Vec<&u16> = contract.statuses.iter().filter(passing).collect();
+    let stored: Vec<&u16> = contract.own_statuses().into_iter().flatten().filter(passing).collect();
     if let (Some(first), Some(last)) = (stored.first(), stored.last()) {
         let which = if first == last { first.to_string() } else { format!("{first} to {last}") };
         let text = format!("{which} may be temporary, and every retry would get it: add it to skip_statuses");
@@ -445,14 +442,6 @@ fn endpoints(document: &Document, found: Reporter<'_>) {
     for pattern in document.endpoints.iter().filter_map(|text| Pattern::parse(text).ok()) {
         if let Some(advice) = unmatchable::advice(&pattern) {
             found(Code::EndpointMatchesNothing, "endpoints", format!("{:?}: {advice}", pattern.to_string()));
-        }
-        let method = write_method(pattern.as_endpoint()).filter(|method| !is_protected_by_default(method));
-        if let Some(method) = method.filter(|_| document.stage != Some(Stage::Off)) {
-            let text = format!(
-                "{:?}: every retry runs, unless `protect` of the gateway or `methods` of the middleware lists {method}",
-                pattern.to_string()
-            );
-            found(Code::MethodNotProtected, "endpoints", text);
         }
     }
 }

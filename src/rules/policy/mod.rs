@@ -17,6 +17,7 @@ pub mod contract;
 pub mod coverage;
 pub mod diff;
 pub mod document;
+pub(crate) mod endpoint_names;
 pub mod excerpt;
 pub mod exemption;
 pub mod lint;

@@ -48,8 +48,8 @@ pub fn terms_at_path(named: &Contract, of_path: &Contract, revision: u32) -> Gra
 }
 
 /// `hold` forbids local grants, so a name that fails open would run every retry unrecorded while its home is away.
-fn adds_hold(named: &Contract, of_path: &Contract) -> bool {
-    of_path.on_lapse == OnLapse::Hold && named.on_lapse != OnLapse::Hold && named.fail == FailMode::Closed
+pub(crate) fn adds_hold(named: &Contract, of_path: &Contract) -> bool {
+    of_path.insists_on_hold() && !named.insists_on_hold() && named.fail == FailMode::Closed
 }
 
 impl<'a> NamedEndpoint<'a> {
@@ -107,11 +107,9 @@ impl<'a> NamedEndpoint<'a> {
             && of_path.statuses == named.statuses
             && of_path.headers == named.headers
             && of_path.max_body_bytes == named.max_body_bytes;
+        let holds_more = (of_path.on_lapse, of_path.insists_on_hold()) > (named.on_lapse, named.insists_on_hold());
         let fields = [
-            (
-                "on_lapse",
-                of_path.on_lapse == OnLapse::Hold && terms_at_path(named, of_path, 0).on_lapse != OnLapse::Hold,
-            ),
+            ("on_lapse", holds_more && !adds_hold(named, of_path)),
             ("stage", of_path.stage > named.stage),
             ("fail", of_path.fail == FailMode::Closed && named.fail != FailMode::Closed),
             ("lease", of_path.lease_ms > named.lease_ms),

@@ -12,9 +12,9 @@ use crate::rules::reservation::record::GrantTerms;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// For payments: a key whose lease expired is held until its outcome is known.
+    /// For payments: every failure holds its key until the outcome is known, and no program can overrule that.
     Critical,
-    /// The default for endpoints without a policy.
+    /// The default for endpoints without a policy: work that may have happened does not run again, unless it is `repeatable`.
     High,
     /// A double execution is a nuisance.
     Medium,

@@ -157,7 +157,7 @@ mod tests {
     fn completion(sequence: u64) -> Complete {
         Complete {
             token: FencingToken { epoch: Epoch::FIRST, sequence },
-            fingerprint: Fingerprint { version: 0, selection: 0, digest: [7].into() },
+            fingerprint: Fingerprint { version: 0, selection: 0, digest: [7].into(), owner: None },
             endpoint: EndpointName::parse("pay").unwrap(),
             nonce: None,
             terms: GrantTerms { policy_revision: 0, lease_ms: 50, on_lapse: OnLapse::Hold, retention_ms: 1_000 },

@@ -62,7 +62,8 @@ fn void_epoch(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
 ///
 ///    In 1, 4 and 6, `OtherMethod` replaces `Mismatch` if the two fingerprints were computed with different methods
 ///    (version or selection), because the requests cannot be compared then. Neither reply changes the record, so
-///    replicas of an older version, which return `Mismatch` there, reach the same state.
+///    replicas of an older version, which return `Mismatch` there, reach the same state. `OtherCaller` precedes
+///    both if the key and the request have different owners.
 /// 7. an older epoch that is not fully replicated, failing closed: `InDoubt`
 /// 8. a limit on new grants: `Limited`
 /// 9. the key's last token is not the one that the proposer read: `Raced`
@@ -105,11 +106,16 @@ fn is_past_horizon(context: &KeyContext) -> bool {
 enum Comparison {
     Same,
     Other,
+    /// Whatever the request is, it must not get the response, nor the checkpoint.
+    OtherCaller,
     /// Unknown until the fingerprint is computed with the method of the grant.
     OtherMethod(FingerprintMethod),
 }
 
 fn compare(granted: &Fingerprint, requested: &Fingerprint) -> Comparison {
+    if granted.owner.zip(requested.owner).is_some_and(|(owner, caller)| owner != caller) {
+        return Comparison::OtherCaller;
+    }
     if granted.method() != requested.method() {
         return Comparison::OtherMethod(granted.method());
     }
@@ -123,6 +129,7 @@ fn reply_if_completed(record: &Record, reserve: &Reserve) -> Option<KeyReply> {
     Some(match executed.map(|attempt| compare(&attempt.fingerprint, &reserve.fingerprint)) {
         Some(Comparison::Same) => KeyReply::Replay(answer),
         Some(Comparison::OtherMethod(method)) => KeyReply::OtherMethod(method),
+        Some(Comparison::OtherCaller) => KeyReply::OtherCaller,
         Some(Comparison::Other) | None => KeyReply::Mismatch,
     })
 }
@@ -135,6 +142,7 @@ fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> 
         _ if is_presumed && presume::is_for_unknown_request(current) => None,
         Comparison::Same => None,
         Comparison::Other => Some(KeyReply::Mismatch),
+        Comparison::OtherCaller => Some(KeyReply::OtherCaller),
         Comparison::OtherMethod(method) => Some(KeyReply::OtherMethod(method)),
     };
     match &current.phase {
@@ -175,6 +183,7 @@ pub(super) fn same_grant(record: &Record, attempt: &Attempt, flagged: bool) -> O
             attempt: attempt.number,
             checkpoint: record.checkpoint.clone(),
             possible_duplicate: flagged,
+            holds: record.terms.on_lapse == OnLapse::Hold,
             repeated: true,
             fingerprint: attempt.fingerprint.clone(),
             endpoint: record.endpoint.clone(),
@@ -238,6 +247,7 @@ pub(super) fn add_attempt(
         attempt: attempt.number,
         checkpoint,
         possible_duplicate: attempt.flagged,
+        holds: record.terms.on_lapse == OnLapse::Hold,
         repeated: false,
         fingerprint: attempt.fingerprint.clone(),
         endpoint: record.endpoint.clone(),

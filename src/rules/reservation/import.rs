@@ -168,7 +168,7 @@ mod tests {
         Attempt {
             token: FencingToken { epoch: Epoch(epoch), sequence },
             number: 1,
-            fingerprint: Fingerprint { version: 0, selection: 0, digest: [7].into() },
+            fingerprint: Fingerprint { version: 0, selection: 0, digest: [7].into(), owner: None },
             nonce: None,
             flagged: false,
             phase,

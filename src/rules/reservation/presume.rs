@@ -32,7 +32,7 @@ impl Intent {
     /// was granted, so it is for neither.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
-        let unknown = || Fingerprint { version: 0, selection: 0, digest: UNKNOWN_REQUEST.into() };
+        let unknown = || Fingerprint { version: 0, selection: 0, digest: UNKNOWN_REQUEST.into(), owner: None };
         Self {
             fingerprint: if self.fingerprint == other.fingerprint { self.fingerprint } else { unknown() },
             endpoint: self.endpoint.max(other.endpoint),

@@ -113,6 +113,11 @@ impl Checkpoint {
         Self { name, data: data.into(), is_protected: true, stored_at: self.stored_at, saga_stage }
     }
 
+    /// Whether a key with this checkpoint and without an answer never expires.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.saga_stage.as_deref().is_some_and(|stage| stage.is_kept)
+    }
+
     /// Whether one attempt of a saga has written this checkpoint before `other`.
     #[must_use]
     pub fn precedes(&self, other: &Self) -> bool {
@@ -396,6 +401,14 @@ impl Record {
         }
     }
 
+    /// The record as it would be under `regrant`, if it is held in the middle of a saga. Its steps have keys of their
+    /// own, so they are safe to repeat.
+    pub(crate) fn as_resumable_saga(&self) -> Option<Self> {
+        let is_saga = self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.saga_stage.is_some());
+        let terms = GrantTerms { on_lapse: OnLapse::Regrant, ..self.terms };
+        (is_saga && self.state() == RecordState::OutcomeUnknown).then(|| Self { terms, ..self.clone() })
+    }
+
     /// Whether an attempt ended without an outcome and no other runs, so that a worker may claim the key.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
@@ -423,7 +436,7 @@ impl Record {
         }
     }
 
-    /// When the record may be removed. `None` while it is in progress or its outcome is unknown.
+    /// When the record may be removed. `None` while it is in progress, its outcome is unknown, or its saga is unfinished.
     #[must_use]
     pub fn expires_at(&self) -> Option<LogTime> {
         self.answer.map(|answer| answer.expires_at).or(self.idle_expires_at)

@@ -19,6 +19,8 @@ pub struct Grant {
     pub checkpoint: Option<Checkpoint>,
     /// An earlier attempt may have been executed.
     pub possible_duplicate: bool,
+    /// If the grant lapses, the key is held.
+    pub holds: bool,
     /// The same nonce already received this grant.
     pub repeated: bool,
     /// The request that was granted.
@@ -94,6 +96,8 @@ pub enum KeyReply {
     Replay(StoredAnswer),
     /// The key was used for another request.
     Mismatch,
+    /// The key belongs to another caller.
+    OtherCaller,
     /// The key's fingerprint was computed with this other method. The caller computes the request's fingerprint with it
     /// and repeats the call.
     OtherMethod(FingerprintMethod),

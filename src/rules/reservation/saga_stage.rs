@@ -28,6 +28,9 @@ pub struct SagaStage {
     pub token: FencingToken,
     /// The sum of the steps that were begun, the refusal, and the steps that were undone. None of them ever decreases.
     pub number: u64,
+    /// Whether the key stays until the saga has ended. Otherwise one that has charged and not shipped would be
+    /// forgotten with its retention. `false` before version 17 of the cluster.
+    pub is_kept: bool,
 }
 
 /// The names in a JSON object. Its values are skipped, because some are valid only in the saga's own language.
@@ -67,7 +70,7 @@ impl SagaStage {
         let Progress { steps, refused, undone, .. } = serde_json::from_slice(data).ok().filter(Progress::is_of_sdk)?;
         let begun = u64::try_from(steps.len()).ok()?;
         let number = begun.saturating_add(refused.is_some().into()).saturating_add(undone.unwrap_or_default());
-        Some(Self { token, number })
+        Some(Self { token, number, is_kept: false })
     }
 
     /// Whether one attempt has reached this stage before `other`. The stages of two attempts have no order: a worker

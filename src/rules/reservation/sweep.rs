@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn a_key_that_an_unsettled_epoch_may_have_granted_stays() {
         let token = FencingToken { epoch: Epoch(3), sequence: 1 };
-        let fingerprint = Fingerprint { version: 0, selection: 0, digest: [7].into() };
+        let fingerprint = Fingerprint { version: 0, selection: 0, digest: [7].into(), owner: None };
         let terms = GrantTerms { policy_revision: 0, lease_ms: 50, on_lapse: OnLapse::Hold, retention_ms: 1_000 };
         let attempt = Attempt { token, number: 1, fingerprint, nonce: None, flagged: false, phase: Phase::Released };
         let record = Record {

@@ -13,7 +13,7 @@ use holdfast_client::trace::{self, TraceContext};
 use super::decode;
 use super::error::{ApiError, Code};
 use super::grpc::Services;
-use super::{peek, reserve_call};
+use super::{peek, refusals, reserve_call};
 use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, FingerprintMethod, GroupId, PartitionId};
 use crate::base::limits;
@@ -244,7 +244,12 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
             Box::pin(async move { peek::peek(router, input).await.map(Answer::Peek) })
         }
         Message::Complete(request) => target.call(decode::complete(request, max_body_bytes)?, until, Answer::Complete),
-        Message::Release(request) => target.call(decode::release(request)?, until, Answer::Release),
+        Message::Release(request) => match (decode::release(request, max_body_bytes)?, target) {
+            ((call, refusal @ Some(_)), CallTarget::AnyNode(router)) => {
+                Box::pin(async move { refusals::release(router, call, refusal, until).await.map(Answer::Release) })
+            }
+            ((call, _), _) => target.call(call, until, Answer::Release),
+        },
         Message::Extend(request) => target.call(decode::extend(request)?, until, Answer::Extend),
         Message::Checkpoint(request) => target.call(decode::checkpoint(request)?, until, Answer::Checkpoint),
         Message::Lookup(request) => target.call(decode::lookup(&request)?, until, Answer::Lookup),

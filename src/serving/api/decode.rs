@@ -14,6 +14,7 @@ use holdfast_client::proto::v1;
 
 use self::validate::invalid;
 use super::error::{ApiError, Code};
+use super::refusals::Refusal;
 use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, FencingToken, Fingerprint, FingerprintMethod, RecordKey, TenantId};
 use crate::base::limits;
@@ -48,10 +49,26 @@ pub(super) fn complete(request: v1::CompleteRequest, max_body_bytes: usize) -> R
     })
 }
 
-/// Parses a Release.
-pub(super) fn release(request: v1::ReleaseRequest) -> Result<ReleaseCall, ApiError> {
-    let v1::ReleaseRequest { tenant, key, token } = request;
-    Ok(ReleaseCall(grant(&tenant, &key, token)?))
+/// Parses a Release, with its refusal if it has one.
+pub(super) fn release(
+    request: v1::ReleaseRequest,
+    max_body_bytes: usize,
+) -> Result<(ReleaseCall, Option<Refusal>), ApiError> {
+    let v1::ReleaseRequest { tenant, key, token, refusal, caller } = request;
+    let refusal = match (refusal, validate::caller(&caller)?) {
+        (None, _) => None,
+        (Some(envelope), Some(caller)) => {
+            Some(Refusal { envelope: validate::envelope(envelope, max_body_bytes)?, caller })
+        }
+        (Some(_), None) => {
+            return Err(invalid(
+                Code::InputInvalid,
+                "caller",
+                "caller is missing: send that of the Reserve with a refusal",
+            ));
+        }
+    };
+    Ok((ReleaseCall(grant(&tenant, &key, token)?), refusal))
 }
 
 /// Parses an Extend.
@@ -153,8 +170,20 @@ pub(super) fn record_key(tenant: &str, key: &str) -> Result<RecordKey, ApiError>
 
 /// Parses a Reserve.
 pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Result<ParsedReserve, ApiError> {
-    let v1::ReserveRequest { tenant, key, endpoint, fingerprint, nonce, client_version, lease_ms, wait_ms, seen } =
-        request;
+    let v1::ReserveRequest {
+        tenant,
+        key,
+        endpoint,
+        fingerprint,
+        nonce,
+        client_version,
+        lease_ms,
+        wait_ms,
+        seen,
+        caller,
+        shared,
+        repeatable,
+    } = request;
     let key = validate::record_key(&tenant, &key)?;
     validate::client_version(&client_version)?;
     let (endpoint, fingerprint, request) = match fingerprint.and_then(|fingerprint| fingerprint.kind) {
@@ -181,6 +210,9 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         path,
         endpoint,
         fingerprint,
+        caller: validate::caller(&caller)?,
+        is_shared: shared,
+        is_repeatable: repeatable,
         nonce: validate::nonce(&nonce)?,
         lease_ms: lease_ms.map(validate::lease_ms).transpose()?,
         wait: wait_ms.map(validate::wait).transpose()?.unwrap_or_default(),

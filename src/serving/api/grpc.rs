@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::access::{Caller, KeyRequest};
 use super::error::ApiError;
 use super::key_reads::KeyRead;
-use super::{decode, encode, peek, reserve_call};
+use super::{decode, encode, peek, refusals, reserve_call};
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::router::call::Call;
@@ -113,7 +113,9 @@ impl Reservations for Services {
 
     async fn release(&self, request: Request<v1::ReleaseRequest>) -> GrpcResult<v1::ReleaseResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::release(authorized(request)?)?, timing).await
+        let (call, refusal) = decode::release(authorized(request)?, self.max_envelope_body_bytes)?;
+        let until = router::call_deadline(timing.received, timing.timeout, Duration::ZERO);
+        Ok(Response::new(refusals::release(&self.router, call, refusal, until).await?))
     }
 
     async fn extend(&self, request: Request<v1::ExtendRequest>) -> GrpcResult<v1::ExtendResponse> {

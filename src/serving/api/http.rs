@@ -45,7 +45,7 @@ use super::access::Caller;
 use super::error::{ApiError, Code, LEADER_HEADER, Problem};
 use super::key_reads::KeyRead;
 use super::queries::QueryService;
-use super::{config, reserve_call};
+use super::{config, refusals, reserve_call};
 use super::{decode, is_grpc, metrics_page};
 use crate::base::clock::{self, Monotonic};
 use crate::base::time::LogTime;
@@ -258,8 +258,8 @@ async fn complete(State(app): AppState, caller: Caller, request: Request) -> Key
 async fn release(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ReleaseAnswer> {
     let received = clock::monotonic();
     let body: requests::ReleaseRequest = extract::parse_call(request).await?;
-    let call = decode::release(caller.authorize(body.into_message())?)?;
-    let response = app.router.call(&call, default_deadline(received)).await?;
+    let (call, refusal) = decode::release(caller.authorize(body.into_message()?)?, app.max_envelope_body_bytes)?;
+    let response = refusals::release(&app.router, call, refusal, default_deadline(received)).await?;
     KeyResponse::new(response.outcome.and_then(ReleaseAnswer::from_outcome), response.epoch, &app.router)
 }
 

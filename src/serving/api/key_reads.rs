@@ -72,6 +72,7 @@ impl StoredData for v1::ReserveResponse {
             Outcome::Granted(grant) => grant.checkpoint.is_some(),
             Outcome::OutcomeUnknown(unknown) => unknown.checkpoint.is_some(),
             Outcome::Mismatch(_)
+            | Outcome::OtherCaller(_)
             | Outcome::InProgress(_)
             | Outcome::InDoubt(_)
             | Outcome::Superseded(_)

@@ -34,6 +34,7 @@ mod peek;
 mod peer_service;
 pub(crate) mod protection;
 pub(crate) mod queries;
+mod refusals;
 pub(crate) mod regions;
 pub(crate) mod registration;
 mod request_body;

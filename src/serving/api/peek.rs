@@ -100,6 +100,7 @@ async fn replay(router: &Router, input: ParsedReserve, timeout: Duration) -> Out
     match reserve_call::reserve(router, input, Some(timeout)).await.map(|response| response.outcome) {
         Ok(Some(Reserved::Replay(replay))) => Outcome::Replay(replay),
         Ok(Some(Reserved::Mismatch(mismatch))) => Outcome::Mismatch(mismatch),
+        Ok(Some(Reserved::OtherCaller(other))) => Outcome::OtherCaller(other),
         Ok(_) | Err(_) => Outcome::InUse(v1::InUse {}),
     }
 }

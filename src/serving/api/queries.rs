@@ -1,5 +1,6 @@
 //! Queries on a tenant: lists of keys, watches and contracts. gRPC and HTTP/JSON both call these methods.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -26,6 +27,23 @@ use crate::router::Router;
 use crate::router::proto_convert::{fencing, key_state};
 use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::summary::{KeyFilter, KeySummary};
+
+/// Spelled out beside `*` in a contract. Middleware of 0.9.0 takes `*` for a name, and would replay a 201 without its `Location`.
+const USUAL_HEADERS: [&str; 13] = [
+    "access-control-allow-credentials",
+    "access-control-allow-origin",
+    "access-control-expose-headers",
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-type",
+    "etag",
+    "last-modified",
+    "link",
+    "location",
+    "vary",
+];
 
 /// Serves the queries.
 #[derive(Clone)]
@@ -93,6 +111,8 @@ impl QueryService {
         let statuses = contract.own_statuses().map(|own| own.iter().copied().map(u32::from).collect());
         // The target is always covered, and is no header to the caller.
         let selected = contract.selection.headers().iter().filter(|name| !name.starts_with(':'));
+        let mut headers: BTreeSet<&str> = contract.headers.iter().map(String::as_str).collect();
+        headers.extend(USUAL_HEADERS.into_iter().filter(|name| contract.stores_header(name)));
         Ok(v1::Contract {
             policy: policy.map(|name| name.as_str().to_owned()).unwrap_or_default(),
             revision,
@@ -101,14 +121,15 @@ impl QueryService {
             consistency: as_in_policies(contract.consistency),
             fail: as_in_policies(contract.fail),
             on_lapse: as_in_policies(contract.on_lapse),
+            hold_by_default: contract.holds_by_default,
             lease_ms: contract.lease_ms,
             retention_ms: contract.retention_ms,
             statuses: statuses.map(|statuses| v1::Statuses { statuses }),
             fingerprint_headers: selected.cloned().collect(),
-            headers: contract.headers.into_iter().collect(),
+            headers: headers.into_iter().map(str::to_owned).collect(),
             max_body_bytes: contract.max_body_bytes,
             path_prefixes: self.router.region().config().path_prefixes(&tenant, &endpoint)?,
-            client_header: contract.client_header.unwrap_or_default(),
+            client_header: contract.client_header.clone().unwrap_or_default(),
         })
     }
 }

@@ -8,15 +8,17 @@ use std::time::Duration;
 use holdfast_client::fingerprint::{
     FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Request, Selection, has_several_encodings,
 };
+use holdfast_client::http::is_secret_header;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 
 use super::decode::{self, ParsedReserve};
 use super::error::{ApiError, Code};
+use super::refusals;
 use crate::base::clock::Monotonic;
-use crate::base::ids::{Fingerprint, FingerprintMethod};
+use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod};
 use crate::base::platform;
-use crate::region::calls::ReserveCall;
+use crate::region::calls::{GrantCall, ReserveCall};
 use crate::region::failure::{CallError, Cause, Failure, InvalidInput};
 use crate::router::{self, Router};
 use crate::rules::cluster_config::fingerprint_selection::BUILT_IN;
@@ -29,6 +31,13 @@ const INLINE_FINGERPRINT_BYTES: usize = 64 * 1024;
 /// once more if another grant replaced that one.
 const MAX_METHODS: u32 = 3;
 
+/// What a fingerprint is computed from.
+#[derive(Clone, Copy)]
+struct SentRequest<'a> {
+    request: &'a v1::Request,
+    endpoint: &'a EndpointName,
+}
+
 /// Serves a Reserve on the leader of the key's partition.
 pub(super) async fn reserve(
     router: &Router,
@@ -36,9 +45,29 @@ pub(super) async fn reserve(
     timeout: Option<Duration>,
 ) -> Result<v1::ReserveResponse, ApiError> {
     let until = router::call_deadline(input.received(), timeout, input.wait());
-    match input {
-        ParsedReserve::WithDigest(call) => reserve_with_digest(router, call, until).await,
-        ParsedReserve::WithRequest { call, request } => reserve_with_request(router, call, &request, until).await,
+    let (mut call, request) = match input {
+        ParsedReserve::WithDigest(call) => (call, None),
+        ParsedReserve::WithRequest { call, request } => (call, Some(request)),
+    };
+    // Fingerprints cover the name as it was sent. Records and metrics get one without user data.
+    let sent_name = call.endpoint.clone();
+    if let Some(name) = router.region().config().stored_name(Some(&call.key.tenant), &sent_name) {
+        call.endpoint = name;
+    }
+    let asker = call.caller.map(|caller| (call.key.clone(), caller));
+    let response = match request {
+        None => reserve_with_digest(router, call, until).await?,
+        Some(request) => {
+            reserve_with_request(router, call, SentRequest { request: &request, endpoint: &sent_name }, until).await?
+        }
+    };
+    match (asker, &response.outcome) {
+        (Some((key, caller)), Some(Outcome::Granted(grant))) if grant.attempt > 1 => {
+            let grant = GrantCall { key, token: grant.token.clone() };
+            let refused = Box::pin(refusals::recall(router, grant, caller, until)).await?;
+            Ok(v1::ReserveResponse { outcome: refused.or(response.outcome), ..response })
+        }
+        _ => Ok(response),
     }
 }
 
@@ -70,35 +99,55 @@ async fn reserve_with_digest(
 async fn reserve_with_request(
     router: &Router,
     mut call: Box<ReserveCall>,
-    request: &v1::Request,
+    sent: SentRequest<'_>,
     until: Monotonic,
 ) -> Result<v1::ReserveResponse, ApiError> {
-    if request.partial {
+    if sent.request.partial {
         Box::pin(require_partial_requests(router, until)).await?;
     }
     let new = router.region().config().fingerprint_method(&call.key.tenant, &call.endpoint);
     let mut method = new;
     for _ in 0..MAX_METHODS {
-        call.fingerprint = compute_fingerprint(router, request, &call, method, until).await?;
+        call.fingerprint = compute_fingerprint(router, sent, method, until).await?;
         match router.call(&*call, until).await {
             Err(CallError { failure: Failure::OtherMethod(FingerprintMethod::OPAQUE), .. }) => {
-                let compared = reserve_as_client_digest(router, call.clone(), request, new.selection, until);
+                let compared = reserve_as_client_digest(router, call.clone(), sent, new.selection, until);
                 match Box::pin(compared).await? {
                     Some(outcome) => return Ok(outcome),
                     None => method = new,
                 }
             }
             Err(CallError { failure: Failure::OtherMethod(granted), .. }) => method = granted,
-            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) if may_be_encoded_anew(request) => {
+            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. })
+                if may_be_encoded_anew(sent.request) =>
+            {
                 let detail = "only the beginning of this request is known, and differs from that of the key's first \
                               one. Another boundary, compression or spelling would cause that too: send the same bytes";
                 let (code, detail) = (Code::RequestNotComparable, detail.to_owned());
                 return Err(ApiError::Input { code, field: "request", detail });
             }
+            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. })
+                if method != new && Box::pin(lacks_secret(router, sent.request, method, until)).await? =>
+            {
+                return Err(not_comparable(method));
+            }
             result => return Ok(result?),
         }
     }
     Err(grant_replaced())
+}
+
+/// Whether an earlier policy has compared a credential that middleware no longer sends. The request may then be the same,
+/// and a mismatch would tell its caller to take a new key.
+async fn lacks_secret(
+    router: &Router,
+    request: &v1::Request,
+    method: FingerprintMethod,
+    until: Monotonic,
+) -> Result<bool, ApiError> {
+    let selection = router.region().config().selection(method.selection, until).await?;
+    let is_sent = |name: &str| request.headers.iter().any(|header| header.name.eq_ignore_ascii_case(name));
+    Ok(selection.headers().iter().any(|name| is_secret_header(name) && !is_sent(name)))
 }
 
 /// Returns whether a request may be the same as one with another fingerprint.
@@ -125,7 +174,7 @@ async fn require_partial_requests(router: &Router, until: Monotonic) -> Result<(
 async fn reserve_as_client_digest(
     router: &Router,
     mut call: Box<ReserveCall>,
-    request: &v1::Request,
+    sent: SentRequest<'_>,
     selection: u32,
     until: Monotonic,
 ) -> Result<Option<v1::ReserveResponse>, ApiError> {
@@ -134,7 +183,7 @@ async fn reserve_as_client_digest(
     for version in [FINGERPRINT_VERSION, FINGERPRINT_VERSION_2] {
         for selection in selections.into_iter().flatten() {
             let method = FingerprintMethod { version, selection };
-            let digest = compute_fingerprint(router, request, &call, method, until).await?.digest;
+            let digest = compute_fingerprint(router, sent, method, until).await?.digest;
             call.fingerprint = FingerprintMethod::OPAQUE.fingerprint(digest);
             match router.call(&*call, until).await {
                 Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) => {}
@@ -158,28 +207,26 @@ fn grant_replaced() -> ApiError {
 /// Computes the fingerprint of a request. Uses another thread if the body is large, or may be because it is compressed.
 async fn compute_fingerprint(
     router: &Router,
-    request: &v1::Request,
-    call: &ReserveCall,
+    SentRequest { request, endpoint }: SentRequest<'_>,
     method: FingerprintMethod,
     until: Monotonic,
 ) -> Result<Fingerprint, ApiError> {
     let selection = router.region().config().selection(method.selection, until).await.map_err(ApiError::from)?;
     let is_coded = request.headers.iter().any(|header| header.name.eq_ignore_ascii_case("content-encoding"));
     let fingerprint = if request.body.len() <= INLINE_FINGERPRINT_BYTES && !is_coded {
-        decode::fingerprint_of(request, &call.endpoint, method, &selection)
+        decode::fingerprint_of(request, endpoint, method, &selection)
     } else {
-        compute_fingerprint_blocking(request.clone(), call, method, selection).await?
+        compute_fingerprint_blocking(request.clone(), endpoint.clone(), method, selection).await?
     };
     fingerprint.ok_or_else(|| not_comparable(method))
 }
 
 async fn compute_fingerprint_blocking(
     request: v1::Request,
-    call: &ReserveCall,
+    endpoint: EndpointName,
     method: FingerprintMethod,
     selection: Arc<Selection>,
 ) -> Result<Option<Fingerprint>, ApiError> {
-    let endpoint = call.endpoint.clone();
     let take = move || decode::fingerprint_of(&request, &endpoint, method, &selection);
     platform::run_blocking(take).await.map_err(|ended| {
         let reason = format!("the fingerprint cannot be computed: {ended}");

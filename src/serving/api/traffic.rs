@@ -50,7 +50,7 @@ pub(super) async fn report(
     let is_accepted = |tenant: &TenantId| {
         router.region().config().knows_tenant(tenant) && caller.may(Permission::UseKeys, tenant.as_str())
     };
-    let report = parse(request, is_accepted)?;
+    let report = parse(request, is_accepted, |tenant, name| router.region().config().stored_name(tenant, name))?;
     router.region().config().track_traffic(&report);
     Ok(router.report_traffic(report).await?)
 }
@@ -59,6 +59,7 @@ pub(super) async fn report(
 pub(super) fn parse(
     request: v1::ReportTrafficRequest,
     is_accepted: impl Fn(&TenantId) -> bool,
+    stored_name: impl Fn(Option<&TenantId>, &EndpointName) -> Option<EndpointName>,
 ) -> Result<Report, ApiError> {
     let v1::ReportTrafficRequest { reporter, program, sequence, period_ms, last, endpoints: rows } = request;
     let (least, most) = (limits::MIN_REPORTER_BYTES, limits::MAX_REPORTER_BYTES);
@@ -84,6 +85,7 @@ pub(super) fn parse(
     for row in rows {
         let tenant = TenantId::parse(&row.tenant).ok().filter(&is_accepted);
         let endpoint = EndpointName::parse(&row.endpoint).ok().filter(|name| name.as_str() != OTHER);
+        let endpoint = endpoint.map(|name| stored_name(tenant.as_ref(), &name).unwrap_or(name));
         let id = endpoint.map(|endpoint| EndpointId { tenant, endpoint });
         endpoints.entry(id).or_default().add(&counts(row)?, limits::MAX_DAILY_CLIENT_VERSIONS);
     }

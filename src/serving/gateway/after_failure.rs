@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_client::http::{OnFailure, OnLapse, Stage};
-use http::{Method, StatusCode, Uri};
+use http::{Method, Uri};
 
 use super::config_snapshot::ConfigSnapshot;
 use super::route::Route;
@@ -26,8 +26,8 @@ enum Retry {
 /// The paths and routes, by what a retry gets there and whether a 5xx is replayed.
 type Places = BTreeMap<(Retry, bool), BTreeSet<String>>;
 
-/// The statements, each with its routes. `is_embedded` says whether `--severity` is a remedy.
-pub(super) fn describe(config: &ConfigSnapshot, is_embedded: bool) -> String {
+/// The statements, each with its routes.
+pub(super) fn describe(config: &ConfigSnapshot) -> String {
     if config.policies.revision.is_none() {
         return "The store's policies are not known yet. They decide whether a retry runs again after a 5xx or a timeout.\n".to_owned();
     }
@@ -54,18 +54,12 @@ pub(super) fn describe(config: &ConfigSnapshot, is_embedded: bool) -> String {
             Retry::Flagged => format!("{after} a retry RUNS AGAIN, with the header Holdfast-Possible-Duplicate"),
             Retry::Released => "After a 5xx a retry runs again without a flag, by on_failure = \"release\"".to_owned(),
             Retry::Unprotected => {
-                "Every retry runs again without a flag, because the stage or the method is not protected".to_owned()
+                "Every retry runs again without a flag, because its stage does not protect it".to_owned()
             }
         };
         text += &format!(
             "{statement}. That applies to\n{}",
             String::from_iter(names.iter().map(|name| format!("  {name}\n")))
-        );
-    }
-    if places.keys().any(|(retry, _)| *retry == Retry::Flagged) {
-        let remedy = if is_embedded { "--severity critical" } else { "a policy of the severity critical" };
-        text += &format!(
-            "If a second effect does harm and the service does not read that header, hold such keys with {remedy}.\n"
         );
     }
     text
@@ -85,11 +79,7 @@ fn add_paths_of_policies(config: &ConfigSnapshot, places: &mut Places) {
             let retry = retry_at(config, route, &method, uri.path());
             let place = format!("{method} {}{uri}", route.settings.host.as_deref().unwrap_or_default());
             if holds_keys(&rule.policy.complete.contract) && matches!(retry.0, Retry::Flagged | Retry::Unprotected) {
-                let why = if config.protects(method.as_str()) {
-                    format!("on the route {}, see docs/guides/keys.md#add-a-route", route.settings.path)
-                } else {
-                    format!("until the setting `protect` lists {method}")
-                };
+                let why = format!("on the route {}, see docs/guides/keys.md#add-a-route", route.settings.path);
                 places
                     .entry(retry)
                     .or_default()
@@ -114,10 +104,10 @@ fn retry_at(config: &ConfigSnapshot, route: &Route, method: &Method, path: &str)
     let path_holds =
         route.settings.webhook.is_none() && config.holding_policy(&endpoint, method.as_str(), path).is_some();
     let rules = config.rules(route, &endpoint, path_holds);
-    if rules.stage() <= Stage::Observe || !config.protects(method.as_str()) {
+    if rules.stage() <= Stage::Observe {
         return (Retry::Unprotected, false);
     }
-    let replays_failures = rules.stores_status(StatusCode::INTERNAL_SERVER_ERROR);
+    let replays_failures = rules.stores_failures();
     let retry = match rules.on_lapse() {
         _ if !replays_failures && route.settings.on_failure == Some(OnFailure::Release) => Retry::Released,
         OnLapse::Hold => Retry::Held,

@@ -4,9 +4,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use holdfast_client::http::{OnLapse, Rules, Stage, endpoint_name};
+use holdfast_client::http::{OnLapse, Rules, Stage};
 use holdfast_client::proto::v1;
-use http::Method;
 
 use super::effective_rules::rules;
 use super::route::Route;
@@ -16,7 +15,6 @@ use super::warnings::log_warnings;
 use crate::base::clock::monotonic;
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::rules::policy::Severity;
-use crate::rules::policy::coverage::holding_rule_with_method;
 use crate::rules::policy::path_policy::{NamedEndpoint, path_name};
 use crate::rules::policy::salvage::salvage;
 use crate::rules::policy::set::{PolicySet, Source};
@@ -92,27 +90,6 @@ impl ConfigSnapshot {
         Self { settings, table, policies, rules_cache: Mutex::default(), unused_policies: Mutex::default() }
     }
 
-    /// The endpoint of a request. If its method is not protected although a policy that holds keys lists it, that is the
-    /// name in the policy: a traffic report on `PUT /{*rest}` could not tell the store that the policy is missed.
-    pub(super) fn endpoint(&self, route: &Route, method: &Method, path: &str) -> String {
-        let endpoint = route.endpoint(method, path);
-        if method.is_safe() || self.protects(method.as_str()) {
-            return endpoint;
-        }
-        let tenant = TenantId::parse(&self.settings.tenant).ok();
-        let rule = |name: &str| {
-            holding_rule_with_method(&self.policies.set, tenant.as_ref(), &EndpointName::parse(name).ok()?)
-        };
-        match rule(&endpoint_name(method.as_str(), path)) {
-            Some(listed) if rule(&endpoint).is_none() => listed.target.pattern.as_endpoint().to_string(),
-            Some(_) | None => endpoint,
-        }
-    }
-
-    pub(super) fn protects(&self, method: &str) -> bool {
-        self.settings.protect.iter().any(|protected| protected == method)
-    }
-
     /// Whether the policy of a request's path holds its key, which that of the endpoint's name would not. Warns once if
     /// the store cannot apply that policy.
     pub(super) fn path_holds(&self, route: &Route, endpoint: &str, method: &str, path: &str) -> bool {
@@ -132,7 +109,7 @@ impl ConfigSnapshot {
     /// The policy of a path, if it adds `hold` to that of the endpoint's name.
     pub(super) fn holding_policy(&self, endpoint: &str, method: &str, path: &str) -> Option<PolicyName> {
         let set = &self.policies.set;
-        if set.policies().is_empty() || !self.protects(method) {
+        if set.policies().is_empty() {
             return None;
         }
         let (tenant, name) = (TenantId::parse(&self.settings.tenant).ok()?, EndpointName::parse(endpoint).ok()?);
@@ -154,13 +131,7 @@ impl ConfigSnapshot {
         let made = made.map(|rules| if path_holds { rules.with_on_lapse(OnLapse::Hold) } else { rules });
         // Routes and policies were validated before. If there are no rules anyway, the strictest stage applies, so that
         // nothing is executed unprotected.
-        let mut made = made.unwrap_or_else(|| route.keys.apply(Rules::default()).with_stage(Stage::Strict));
-        if self.policies.revision.is_none() {
-            // The policy may be `on_lapse = "hold"`, so a key is not released after a failure that may have been
-            // executed.
-            made = made.with_on_lapse(OnLapse::Hold);
-        }
-        let made = Arc::new(made);
+        let made = Arc::new(made.unwrap_or_else(|| route.keys.apply(Rules::default()).with_stage(Stage::Strict)));
         if kept.len() >= MAX_CACHED_RULES {
             kept.clear();
         }
@@ -226,7 +197,7 @@ mod tests {
     use std::time::Duration;
 
     use holdfast_client::http::FailMode;
-    use http::Uri;
+    use http::{Method, Uri};
 
     use super::*;
     use crate::serving::gateway::settings::RouteSettings;

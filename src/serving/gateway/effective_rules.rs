@@ -34,6 +34,9 @@ pub(super) fn rules(
         .with_in_flight(route.in_flight)
         .with_window(Duration::from_millis(contract.retention_ms))
         .with_max_response_bytes(usize::try_from(contract.max_body_bytes).unwrap_or(usize::MAX));
+    if contract.holds_by_default {
+        rules = rules.with_hold_by_default();
+    }
     rules = rules.with_headers(&contract.headers).map_err(|error| InvalidSettings(error.to_string()))?;
     if let Some(statuses) = contract.own_statuses() {
         rules = rules.with_statuses(statuses.iter().copied());
@@ -48,6 +51,12 @@ pub(super) fn rules(
 fn with_route_settings(mut rules: Rules, route: &RouteSettings) -> Result<Rules, InvalidSettings> {
     if let Some(on_failure) = route.on_failure {
         rules = rules.with_on_failure(on_failure);
+    }
+    if route.repeatable {
+        rules = rules.repeatable();
+    }
+    if route.shared_keys {
+        rules = rules.with_shared_keys();
     }
     if let Some(lease) = route.lease {
         rules = rules.with_lease(lease.duration());
@@ -100,7 +109,7 @@ const fn severity_of(severity: Severity) -> sdk::Severity {
 
 #[cfg(test)]
 mod tests {
-    use ::http::{HeaderName, StatusCode};
+    use ::http::HeaderName;
     use holdfast_client::http::{FailMode, InFlight, OnFailure, OnLapse, Profile, Stage};
 
     use super::*;
@@ -125,7 +134,7 @@ mod tests {
     }
 
     fn stored(rules: &Rules, status: u16) -> bool {
-        rules.stores_status(StatusCode::from_u16(status).expect("valid status"))
+        rules.statuses().is_some_and(|listed| listed.contains(&status))
     }
 
     #[test]

@@ -31,19 +31,22 @@ pub(super) fn add_execution_headers(headers: &mut HeaderMap, execution: &Executi
 /// Sets `Idempotency-Key` as the route says, after [`add_execution_headers`].
 pub(super) fn set_idempotency_key(headers: &mut HeaderMap, route: &Route, has_body: bool) {
     let was_sent = headers.contains_key(KEY);
-    if route.settings.upstream_key == Some(UpstreamKey::Sent) || was_sent && route.keys == RouteKeys::default() {
+    let keeps_sent =
+        route.settings.upstream_key == Some(UpstreamKey::Sent) || was_sent && route.keys == RouteKeys::default();
+    if let Some(stored) = headers.get(STORED_KEY).cloned().filter(|_| !keeps_sent) {
+        headers.insert(KEY, stored);
+    }
+    if has_body || route.settings.upstream_idempotent {
         return;
     }
-    // Go, and so Traefik, sends a request with this header and without a body again if its connection breaks. So the
-    // header is marked as one that a proxy has to remove (RFC 9110 section 7.6.1). HTTP/2 has no such mark.
-    if !was_sent && !has_body && !route.settings.upstream_idempotent {
+    // Go, and so Traefik, sends a request with one of these headers and without a body again if its connection breaks. So
+    // they are marked as headers that a proxy has to remove (RFC 9110 section 7.6.1). HTTP/2 has no such mark.
+    for name in [KEY, HeaderName::from_static("x-idempotency-key")] {
         if route.settings.http2 {
-            return;
+            headers.remove(name);
+        } else if headers.contains_key(&name) {
+            headers.append(CONNECTION, HeaderValue::from_name(name));
         }
-        headers.append(CONNECTION, HeaderValue::from_name(KEY));
-    }
-    if let Some(stored) = headers.get(STORED_KEY).cloned() {
-        headers.insert(KEY, stored);
     }
 }
 

@@ -25,7 +25,7 @@ fn protected_method(config: &ConfigSnapshot, route: &Route) -> Option<Method> {
         return None;
     }
     let names = settings.methods.as_ref().unwrap_or(&config.settings.protect);
-    let mut methods = names.iter().filter(|name| config.protects(name)).filter_map(|name| name.parse().ok());
+    let mut methods = names.iter().filter_map(|name| name.parse::<Method>().ok()).filter(|method| !method.is_safe());
     methods.find(|method| config.rules(route, &route.endpoint(method, &settings.path), false).stage() > Stage::Observe)
 }
 

@@ -143,7 +143,7 @@ fn route_request(
     let refused = |refused: header_filter::InvalidHead| Refusal::RequestRefused { detail: refused.to_string() };
     let host = header_filter::validated_host(request.version(), request.uri(), request.headers()).map_err(refused)?;
     let route = view.table.find(&host, request.method(), request.uri()).ok_or(Refusal::RouteUnknown)?;
-    let endpoint = view.endpoint(route, request.method(), request.uri().path());
+    let endpoint = route.endpoint(request.method(), request.uri().path());
     let path_holds = view.path_holds(route, &endpoint, request.method().as_str(), request.uri().path());
     let onward = if route.settings.http2 { Version::HTTP_2 } else { Version::HTTP_11 };
     let hop = Hop { client: peer, is_tls, host, version: request.version(), upstream_version: onward };

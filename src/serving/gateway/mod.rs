@@ -69,8 +69,10 @@ use self::proxy::{Proxy, RequestContext};
 use self::reload::PolicyFetcher;
 use self::settings::{InvalidSettings, Settings};
 use self::tunnel::Tunnels;
+use crate::base::ids::EndpointName;
 use crate::base::telemetry::{LogThrottle, metrics};
 use crate::base::tls::{PortTls, TlsMode};
+use crate::rules::policy::endpoint_names::without_user_data;
 use crate::serving::server::{self, ConnectionLimits};
 
 pub use self::default_endpoint::endpoint_for;
@@ -147,7 +149,6 @@ impl Overrides {
 pub struct Gateway {
     address: SocketAddr,
     scheme: &'static str,
-    is_embedded: bool,
     admin_address: SocketAddr,
     shared: Arc<GatewayState>,
     stop: flag::Sender<bool>,
@@ -187,7 +188,7 @@ impl Gateway {
         inherited: Option<std::net::TcpListener>,
     ) -> Result<Self, GatewayError> {
         let GatewayConfig { settings, file, overrides } = start;
-        let (settings, is_embedded) = (overrides.apply(settings), overrides.is_embedded);
+        let settings = overrides.apply(settings);
         let tls = credentials::listener_tls(&settings)?;
         let credentials = StoreCredentials::load(&settings.cluster())?;
         let scheme = if tls.mode() == TlsMode::Off { "http" } else { "https" };
@@ -198,7 +199,7 @@ impl Gateway {
         };
         let (admin_listener, admin_address) = bind(settings.admin_listen).await?;
         let store = Arc::new(PolicyFetcher::new(&settings, &credentials)?);
-        let drain = settings.drain.duration();
+        let drain = settings.drain();
         let max_tunnels = settings.max_tunnels;
         let bounds = ConnectionLimits::for_clients(settings.max_connections);
         let client = store_client::connect(&settings, &credentials)?;
@@ -251,7 +252,7 @@ impl Gateway {
                     .await;
             connections.shutdown().await;
         });
-        Ok(Self { address, scheme, is_embedded, admin_address, shared, stop, servers, watchers })
+        Ok(Self { address, scheme, admin_address, shared, stop, servers, watchers })
     }
 
     /// Returns the address for clients.
@@ -293,7 +294,7 @@ impl Gateway {
     /// Says what happens to a retry after the upstream has failed, for the start's banner.
     #[must_use]
     pub fn after_failure(&self) -> String {
-        after_failure::describe(&self.shared.config.snapshot(), self.is_embedded)
+        after_failure::describe(&self.shared.config.snapshot())
     }
 
     /// Shuts down gracefully: stops accepting requests and waits for those in flight (up to `drain`), then for
@@ -303,14 +304,14 @@ impl Gateway {
         if let Some(running) = &self.shared.running {
             // New connections wait from the last accept until the next process starts. Without this step, one slow payment
             // would delay them all by its remaining time.
-            let drain = self.shared.config.snapshot().settings.drain.duration();
+            let drain = self.shared.config.snapshot().settings.drain();
             let _drained_below = tokio::time::timeout(drain, running.until_present_ones_end()).await;
         }
         // An error means that the servers have already ended.
         let _ = self.stop.send(true);
         while self.servers.join_next().await.is_some() {}
         let config = self.shared.config.snapshot();
-        let (drain, settle) = (config.settings.drain.duration(), config.settings.settle.duration());
+        let (drain, settle) = (config.settings.drain(), config.settings.settle.duration());
         tracing::debug!(?drain, "no request is in flight");
         let open = self.shared.layer.settle_within(settle).await;
         if open > 0 {
@@ -374,6 +375,8 @@ fn build_layer(settings: &Settings, client: Client) -> Result<IdempotencyLayer, 
             }
             if event.stage == Stage::Observe {
                 let (endpoint, verdict) = (event.endpoint, event.verdict.as_str());
+                let stored = EndpointName::parse(endpoint).ok().and_then(|name| without_user_data(&name, |_| ()));
+                let endpoint = stored.as_ref().map_or(endpoint, EndpointName::as_str);
                 metrics::count_gateway_observed(endpoint, verdict);
                 if let Verdict::Refused(_) = event.verdict {
                     // The request is executed anyway. The log shows which endpoints and keys would be affected by

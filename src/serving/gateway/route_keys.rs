@@ -68,6 +68,15 @@ impl RouteKeys {
                 ));
             }
         };
+        // Two services that get the same event under one default name would share its key, and only one would run it.
+        if route.endpoint.is_none() && route.webhook.as_ref().is_some_and(|webhook| webhook.sender.is_some()) {
+            return Err(format!(
+                "a signed webhook needs endpoint: write a name that no other receiver of the tenant has. A receiver that \
+                 is in use keeps its present name, so that earlier events stay known: endpoint = \"POST {}{}\"",
+                route.host.as_deref().unwrap_or_default(),
+                route.path
+            ));
+        }
         let scope_header = route.scope_header.as_deref().map(header_name).transpose();
         Ok(Self { source, scope_header: scope_header.map_err(|why| format!("scope_header: {why}"))? })
     }
@@ -140,8 +149,9 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             format!("webhook = {{ sender = 'standard', secret_file = '{}' }}", file.display())
         };
-        let parse =
-            |line: &str| Settings::parse("f", &format!("[[route]]\npath = '/'\nupstream = ['http://a:1']\n{line}"));
+        let parse = |line: &str| {
+            Settings::parse("f", &format!("[[route]]\npath = '/'\nendpoint = 'a'\nupstream = ['http://a:1']\n{line}"))
+        };
         let valid = webhook("valid", "\u{feff}whsec_b2xk \r\n\r\nwhsec_bmV3");
         parse(&valid).unwrap();
         for (line, advice) in [

@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use holdfast_client::http::{FailMode, InFlight, OnFailure, Profile, Stage};
 use serde_json::json;
@@ -62,7 +63,7 @@ pub struct Settings {
     /// The tenant that the keys belong to
     pub tenant: String,
 
-    /// Methods whose requests are protected. All others are forwarded unprotected
+    /// Methods of which a stage can require a key. Any other write is protected if a header has its key
     pub protect: Vec<String>,
 
     /// How often the policies are fetched from the store
@@ -112,9 +113,9 @@ pub struct Settings {
     /// How often upstreams are checked, on routes with a `health_path`
     pub health_every: Span,
 
-    /// How long a shutdown waits for requests in flight. Set it to the longest `upstream_timeout`, so that a
+    /// How long a shutdown waits for requests in flight. If omitted: the longest `upstream_timeout`, so that a
     /// [restart](../guides/gateway.md#restart-without-refusals) loses no response
-    pub drain: Span,
+    pub drain: Option<Span>,
 
     /// How long a shutdown then waits for executions whose callers have disconnected, and for outcomes that are not
     /// stored yet. The log has the number of those that remain; their leases expire, and the policy's `on_lapse`
@@ -189,7 +190,7 @@ pub struct RouteSettings {
     #[serde(default)]
     pub retry: RetrySettings,
 
-    /// Name of the endpoint, which selects its policy. Method and `path` if omitted
+    /// Name of the endpoint, which selects its policy. Method and `path` if omitted. A signed `webhook` requires it
     pub endpoint: Option<String>,
 
     /// Whether the endpoint is named after the path of the request, with `{id}` for segments that look like identifiers
@@ -209,6 +210,11 @@ pub struct RouteSettings {
     /// gateway has to set it, and remove the client's
     pub scope_header: Option<String>,
 
+    /// Whether all callers are one, so that any of them gets the response of a key. Otherwise a key without a scope
+    /// [belongs to the credentials and the host name](../guides/scopes.md) that first used it
+    #[serde(default)]
+    pub shared_keys: bool,
+
     /// [Verifies deliveries](../guides/webhooks.md) of `stripe`, `github` or `standard`, and takes their id as the
     /// key: `{ sender = "stripe", secret_file = "stripe.secret" }`. The file has one secret a line; SIGHUP reads it
     /// again. For [another sender](../guides/webhooks.md#other-senders), which the upstream verifies:
@@ -222,8 +228,13 @@ pub struct RouteSettings {
     pub fail: Option<FailMode>,
 
     /// What happens to a key after a 5xx or 408 of the upstream: `release` if such a request has no effect, or `lapse`
-    /// to wait for the end of the lease. If omitted, the policy's `on_lapse` applies at once
+    /// to treat it as a crash. If omitted, the [severity decides](endings.md)
     pub on_failure: Option<OnFailure>,
+
+    /// Whether the upstream's work is safe to repeat: after a failure or a timeout a retry runs, flagged. The severity
+    /// `critical` and a written `hold` overrule it
+    #[serde(default)]
+    pub repeatable: bool,
 
     /// Response to a request whose key is being executed: `conflict` (409) or `locked` (423)
     #[serde(default)]
@@ -356,7 +367,7 @@ impl Default for Settings {
             idle_timeout: Span::from_ms(1_500),
             max_idle: 1_024,
             health_every: Span::from_ms(5_000),
-            drain: Span::from_ms(crate::base::limits::DEFAULT_DRAIN_MS),
+            drain: None,
             settle: Span::from_ms(10_000),
             route: Vec::new(),
         }
@@ -385,6 +396,12 @@ impl Settings {
             store_tls: self.store_tls.clone(),
             token_file: self.token_file.clone(),
         }
+    }
+
+    /// How long a shutdown waits for requests in flight.
+    pub(super) fn drain(&self) -> Duration {
+        let longest = || self.route.iter().map(|route| route.upstream_timeout.duration()).max().unwrap_or_default();
+        self.drain.map_or_else(longest, Span::duration)
     }
 
     /// Parses the text of a settings file; `name` is used in messages.
@@ -437,7 +454,6 @@ impl Settings {
             ("connect_timeout", self.connect_timeout != new.connect_timeout),
             ("idle_timeout", self.idle_timeout != new.idle_timeout),
             ("max_idle", self.max_idle != new.max_idle),
-            ("drain", self.drain != new.drain),
             ("settle", self.settle != new.settle),
         ];
         differ.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
@@ -484,7 +500,6 @@ mod tests {
     fn the_unit_for_systemd_waits_for_a_stop() {
         let unit = include_str!("../../../deploy/gateway/holdfast-gateway.service");
         let stop_timeout = unit.lines().find_map(|line| line.strip_prefix("TimeoutStopSec=")?.parse::<u64>().ok());
-        // The guides set `drain` to the time limit of the upstream.
         let (drain, settle) = (upstream_timeout(), Settings::default().settle);
         assert!(
             stop_timeout.is_some_and(|seconds| seconds * 1_000 >= 2 * (drain.ms() + settle.ms())),

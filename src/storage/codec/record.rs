@@ -6,8 +6,8 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use crate::base::ids::{
-    Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey, Nonce, RecordKey, RegionName,
-    TenantId,
+    CallerDigest, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey, Nonce, RecordKey,
+    RegionName, TenantId,
 };
 use crate::base::time::LogTime;
 use crate::rules::reservation::record::{
@@ -142,6 +142,7 @@ pub(super) fn fingerprint_to(fingerprint: &Fingerprint) -> pb::Fingerprint {
         version: fingerprint.version,
         selection: fingerprint.selection,
         digest: Bytes::copy_from_slice(&fingerprint.digest),
+        owner: fingerprint.owner.map(|owner| Bytes::copy_from_slice(&owner.0)).unwrap_or_default(),
     }
 }
 
@@ -150,10 +151,12 @@ pub(super) fn fingerprint_from(
     what: &'static str,
 ) -> Result<Fingerprint, CodecError> {
     let fingerprint = required(fingerprint, what, "fingerprint")?;
+    let owner = (!fingerprint.owner.is_empty()).then(|| fingerprint.owner.as_ref().try_into().map(CallerDigest));
     Ok(Fingerprint {
         version: fingerprint.version,
         selection: fingerprint.selection,
         digest: fingerprint.digest.as_ref().into(),
+        owner: owner.transpose().map_err(|_| CodecError::Field { what, field: "owner" })?,
     })
 }
 
@@ -186,10 +189,11 @@ pub(super) fn checkpoint_to(checkpoint: &Checkpoint) -> pb::Checkpoint {
         data: Bytes::copy_from_slice(&checkpoint.data),
         protected: checkpoint.is_protected,
         stored_at_unix_ms: checkpoint.stored_at.unix_ms(),
-        saga_stage: checkpoint.saga_stage.as_deref().map(|SagaStage { token, number }| pb::SagaStage {
+        saga_stage: checkpoint.saga_stage.as_deref().map(|SagaStage { token, number, is_kept }| pb::SagaStage {
             epoch: token.epoch.0,
             sequence: token.sequence,
             number: *number,
+            kept: *is_kept,
         }),
     }
 }
@@ -200,8 +204,8 @@ pub(super) fn checkpoint_from(checkpoint: pb::Checkpoint) -> Checkpoint {
         data: checkpoint.data.as_ref().into(),
         is_protected: checkpoint.protected,
         stored_at: LogTime::from_unix_ms(checkpoint.stored_at_unix_ms),
-        saga_stage: checkpoint.saga_stage.map(|pb::SagaStage { epoch, sequence, number }| {
-            Box::new(SagaStage { token: FencingToken { epoch: Epoch(epoch), sequence }, number })
+        saga_stage: checkpoint.saga_stage.map(|pb::SagaStage { epoch, sequence, number, kept }| {
+            Box::new(SagaStage { token: FencingToken { epoch: Epoch(epoch), sequence }, number, is_kept: kept })
         }),
     }
 }

@@ -184,7 +184,7 @@ mod tests {
             home: HomeId::parse("eu").unwrap(),
             region: RegionName::parse("eu").unwrap(),
             partition: PartitionId(3),
-            fingerprint: Fingerprint { version: 1, selection: 1, digest: [4; 32].into() },
+            fingerprint: Fingerprint { version: 1, selection: 1, digest: [4; 32].into(), owner: None },
             endpoint: EndpointName::parse("POST /v1/charges").unwrap(),
             policy_revision: 2,
             nonce: Some(Nonce::parse(&[1, 2, 3]).unwrap()),

@@ -5,7 +5,7 @@ use holdfast::base::limits;
 use holdfast::rules::reservation::command::{
     ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyVerdict, Reserve,
 };
-use holdfast::rules::reservation::record::RecordState;
+use holdfast::rules::reservation::record::{GrantTerms, OnLapse, RecordState};
 use holdfast::rules::reservation::reply::{CompletionResult, Grant, KeyReply, Limit};
 
 use super::{Fact, FactKind, FactLog, GrantEnd, GrantFacts, later_of};
@@ -101,7 +101,7 @@ impl FactLog {
             reserve.terms.lease_ms,
             doubtful || !before.is_empty(),
         );
-        let fresh = || self.grant_reply(&given, context, reserve.endpoint.clone(), reserve.terms.policy_revision);
+        let fresh = || self.grant_reply(&given, context, reserve.endpoint.clone(), reserve.terms);
         let again = || runner.as_ref().and_then(|running| self.again(running, doubtful));
         let answers: [(bool, KeyReply); 13] = [
             (not_as_answer.is_some(), reply_or_raced(&not_as_answer)),
@@ -150,7 +150,7 @@ impl FactLog {
         }
         let given = self.next(request, nonce.cloned(), lease_ms.unwrap_or(terms.lease_ms), true);
         let endpoint = self.endpoint().expect("a key that can be claimed was granted");
-        KeyReply::Claimed(Box::new(self.grant_reply(&given, context, endpoint, terms.policy_revision)))
+        KeyReply::Claimed(Box::new(self.grant_reply(&given, context, endpoint, terms)))
     }
 
     /// Whether the token is that of the last grant that may have executed, its lease has ended, and no outcome is
@@ -197,7 +197,7 @@ impl FactLog {
         given: &GrantFacts,
         context: &KeyContext,
         endpoint: EndpointName,
-        policy_revision: u32,
+        terms: GrantTerms,
     ) -> Grant {
         Grant {
             token: token_of(context),
@@ -209,7 +209,8 @@ impl FactLog {
             repeated: false,
             fingerprint: given.request.clone(),
             endpoint,
-            policy_revision,
+            policy_revision: terms.policy_revision,
+            holds: self.terms().into_iter().chain([terms]).any(|terms| terms.on_lapse == OnLapse::Hold),
         }
     }
 
@@ -222,6 +223,7 @@ impl FactLog {
             attempt: given.number,
             checkpoint: self.checkpoint().map(|(checkpoint, _)| checkpoint),
             possible_duplicate: given.flagged || flagged,
+            holds: self.terms()?.on_lapse == OnLapse::Hold,
             repeated: true,
             fingerprint: given.request.clone(),
             endpoint: self.endpoint()?,

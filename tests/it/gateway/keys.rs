@@ -443,7 +443,7 @@ async fn settings_that_can_repeat_a_request_are_reported_at_the_start_and_by_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_that_the_gateway_adds_to_an_empty_request_is_for_the_next_hop_only() -> anyhow::Result<()> {
+async fn the_key_of_an_empty_request_is_for_the_next_hop_only() -> anyhow::Result<()> {
     let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
     let gateway = Gateway::configured(&place, &file(upstream.address, "key = { header = 'x-id' }"), &[]).await?;
     for (key, body, connection) in [("\"a\"", "", Some("idempotency-key")), ("\"b\"", "{}", None)] {
@@ -452,5 +452,8 @@ async fn a_key_that_the_gateway_adds_to_an_empty_request_is_for_the_next_hop_onl
         let seen = ["idempotency-key", "holdfast-key", "connection"].map(|name| arrived.last()?.header(name));
         ensure!(seen == [Some(key), Some(key), connection], "{arrived:?}");
     }
+    gateway.send("POST /payouts", &["x-id: c", "idempotency-key: c"], "").await?;
+    let arrived = upstream.arrived();
+    ensure!(arrived.last().and_then(|last| last.header("connection")) == Some("idempotency-key"), "{arrived:?}");
     gateway.stop().await
 }

@@ -7,6 +7,7 @@
 //! * `checks`: health checks of load balancers
 //! * `closing`: the last response of a connection
 //! * `conditions`: responses after which a client sends its key again
+//! * `defaults`: a gateway without settings
 //! * `dispositions`: upstreams that choose what happens to a key
 //! * `grpc_calls`: deadlines, gRPC-Web, and messages that are serialized anew
 //! * `hostile`: refused requests
@@ -34,6 +35,7 @@ mod changes;
 mod checks;
 mod closing;
 mod conditions;
+mod defaults;
 mod dispositions;
 mod fingerprints;
 mod forwarding;

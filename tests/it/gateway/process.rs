@@ -47,10 +47,9 @@ impl Gateway {
         command.args(["gateway", "--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]).args(flags);
         command.env_remove("HOLDFAST_GATEWAY_CONFIG").env("NO_COLOR", "1").stdin(Stdio::null());
         command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?);
-        // A killed gateway leaves its temporary data behind; here it is removed with the test's folder.
-        let temporary = place.root().join("temporary");
-        std::fs::create_dir_all(&temporary)?;
-        command.env("TMPDIR", temporary);
+        if flags.contains(&"--embedded") && !flags.iter().any(|flag| flag.starts_with("--data-dir")) {
+            command.arg("--data-dir").arg(place.root().join(format!("{name}.data")));
+        }
         let child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         let unknown = SocketAddr::from(([127, 0, 0, 1], 0));
         let mut gateway = Self { child, address: unknown, admin: unknown, stdout, stderr };

@@ -2,10 +2,10 @@
 //!
 //! `tests/released` has a directory of each released version. Its keys were reserved with the programs of that version:
 //! through the gateway (`gateway-…`) and through a service with the layer (`layer-…`), with the requests below.
+//! For 0.9.0 the gateway has reserved both.
 //! `RELEASE=<version>` adds the directory that this program writes.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,6 +23,7 @@ use crate::harness::{self, TestFolder};
 use crate::http::{self, DEADLINE};
 use crate::markers::{files_with, root_key, until_done};
 use crate::personal_data::{ctl, server};
+use crate::released_clusters::{archive_of, unpack};
 
 const TENANT: &str = "shop";
 const ENDPOINT: &str = "POST /v1/accounts/{account}/charges";
@@ -96,6 +97,12 @@ async fn keys_of_version_0_8_0_are_replayed() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_version_0_9_0_are_replayed() -> anyhow::Result<()> {
+    replay_released_keys("0.9.0", false).await?;
+    replay_released_keys("0.9.0", true).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn this_version_writes_a_directory_for_its_release() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let node = place.start().run().await?;
@@ -150,18 +157,6 @@ async fn replay_released_keys(version: &str, upgrades: bool) -> anyhow::Result<(
     ensure!(has_segments() == (had_segments || upgrades), "only an upgrade migrates the log");
     ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
     node.stop().await
-}
-
-fn archive_of(version: &str) -> PathBuf {
-    Path::new(crate::REPOSITORY).join(format!("tests/released/{version}.tar.gz"))
-}
-
-fn unpack(archive: &Path) -> anyhow::Result<TestFolder> {
-    let place = TestFolder::new()?;
-    std::fs::create_dir_all(place.data())?;
-    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(place.data()).status()?;
-    ensure!(unpacked.success(), "tar cannot unpack {}", archive.display());
-    Ok(place)
 }
 
 /// Sends each request the way that its key names, or, for `replays`, both ways. Returns the number of executions.

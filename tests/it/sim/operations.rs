@@ -117,7 +117,9 @@ pub(super) async fn exchange(
             Ok(OperationResult { epoch: answer.epoch, ..result })
         }
         Operation::Release(permit) => {
-            let answer = client.release(api::ReleaseRequest { tenant, key, token: permit.text.clone() }).await?;
+            let answer = client
+                .release(api::ReleaseRequest { tenant, key, token: permit.text.clone(), ..Default::default() })
+                .await?;
             let is_done = matches!(answer.outcome, Some(api::release_response::Outcome::Released(_)));
             Ok(if is_done { OperationOutcome::Released } else { OperationOutcome::StaleToken }.into())
         }

@@ -38,6 +38,10 @@ pub(crate) struct MountOptions {
     #[serde(alias = "webhook")]
     key: Option<KeyOptions>,
     scope_header: Option<String>,
+    #[serde(default)]
+    repeatable: bool,
+    #[serde(default)]
+    shared_keys: bool,
     /// Without effect: a tower service that reads a body has to pass one on.
     #[serde(rename = "body_parser")]
     _body_parser: Option<bool>,
@@ -95,6 +99,8 @@ impl MountOptions {
         rules = set(rules, self.retention_ms.map(Duration::from_millis), Rules::with_retention);
         rules = set(rules, self.wait_ms.map(Duration::from_millis), Rules::with_wait);
         rules = set(rules, self.work_limit_ms.map(Duration::from_millis), Rules::with_work_limit);
+        rules = if self.repeatable { rules.repeatable() } else { rules };
+        rules = if self.shared_keys { rules.with_shared_keys() } else { rules };
         Ok(set(rules, self.max_request_bytes, Rules::with_max_request_bytes))
     }
 

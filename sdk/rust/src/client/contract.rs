@@ -124,6 +124,7 @@ fn rules(severity: Severity, message: &v1::Contract) -> Option<Rules> {
         .with_fingerprint_headers(&message.fingerprint_headers)
         .with_headers(&message.headers)
         .ok()?;
+    let rules = if message.hold_by_default { rules.with_hold_by_default() } else { rules };
     let rules = match message.client_header.parse() {
         Ok(name) => rules.with_client_header(name),
         Err(_) => rules,

@@ -31,6 +31,8 @@ pub mod codes {
     pub const GRANT_LATE: &str = "grant-late";
     /// The response has an outcome that this version of the client does not know.
     pub const ANSWER_UNKNOWN: &str = "answer-unknown";
+    /// The key of a request belongs to other credentials or another host name.
+    pub(crate) const OTHER_CALLER: &str = "other-caller";
     /// Too many calls wait in this client to be sent.
     pub const CLIENT_OVERLOADED: &str = "client-overloaded";
     /// The store works, and has more calls than it can serve. Retry later, with the same key.
@@ -137,10 +139,10 @@ impl Error {
         Self { certainty: Certainty::Indefinite, ..self }
     }
 
-    /// The error of a step that the store may permit later.
-    #[cfg(feature = "tower")]
-    pub(crate) fn unavailable(message: String) -> Self {
-        SendError::connection_error("store-unavailable", Certainty::Definite, message).into_error(Certainty::Definite)
+    /// Only the layer names a caller, so this is no variant of [`Outcome`](super::Outcome) that every program has to match.
+    pub(super) fn other_caller() -> Self {
+        let message = "the key belongs to another caller".to_owned();
+        SendError::permanent(codes::OTHER_CALLER, Certainty::Definite, message).into_error(Certainty::Definite)
     }
 
     /// The error of a grant that can no longer be started.

@@ -21,22 +21,15 @@ use crate::proto::v1::peek_response::Outcome as Peeked;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
 
-/// Marks the Reserve of a request that fails open.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct FailsOpen {
-    /// A key that must have no record at all: that of a webhook's event for a second receiver.
-    pub(crate) other_key: Option<String>,
-}
-
 /// What the gate has decided.
 #[derive(Debug)]
 enum Verdict {
     /// The key is completed.
     Answered(Box<ReserveResponse>),
     /// A node has said that the key is unused.
-    Unused {
-        has_record: bool,
-    },
+    Unused,
+    /// The key is completed, and belongs to another caller.
+    OtherCaller,
     /// No node can be heard.
     Silence,
     Closed,
@@ -63,9 +56,7 @@ enum Word {
 enum Evidence {
     Refused,
     Silent,
-    Unused {
-        has_record: bool,
-    },
+    Unused,
     Old,
     /// A node may have the response.
     Blocks,
@@ -133,23 +124,15 @@ impl Drop for FailingCall<'_> {
 
 impl Client {
     /// Returns the outcome of a completed key, or else the error of the Reserve, with the gate's decision.
-    pub(super) async fn pass_gate(
-        &self,
-        request: &v1::ReserveRequest,
-        FailsOpen { other_key }: FailsOpen,
-        error: Error,
-    ) -> Result<ReserveResponse, Error> {
+    pub(super) async fn pass_gate(&self, request: &v1::ReserveRequest, error: Error) -> Result<ReserveResponse, Error> {
         let Some(since) = error.failing_since() else { return Err(error) };
         let is_overload = error.code() == codes::OVERLOADED;
-        let may_run = match (self.judge(request, since, is_overload).await, other_key) {
-            (Verdict::Answered(response), _) => return Ok(*response),
-            (Verdict::OldNodes, _) => return Err(error),
-            (Verdict::Closed, _) => false,
-            (Verdict::Silence, _) | (Verdict::Unused { .. }, None) => true,
-            (Verdict::Unused { .. }, Some(key)) => {
-                let other = v1::ReserveRequest { key, ..request.clone() };
-                matches!(self.judge(&other, since, is_overload).await, Verdict::Unused { has_record: false })
-            }
+        let may_run = match self.judge(request, since, is_overload).await {
+            Verdict::Answered(response) => return Ok(*response),
+            Verdict::OtherCaller => return Err(Error::other_caller()),
+            Verdict::OldNodes => return Err(error),
+            Verdict::Closed => false,
+            Verdict::Silence | Verdict::Unused => true,
         };
         Err(error.with_verdict(may_run))
     }
@@ -204,7 +187,7 @@ impl Client {
         match evidence {
             Evidence::Blocks => Verdict::Closed,
             Evidence::Old => Verdict::OldNodes,
-            Evidence::Unused { has_record } => Verdict::Unused { has_record },
+            Evidence::Unused => Verdict::Unused,
             Evidence::Refused | Evidence::Silent if last_heard().is_some() => without_word(),
             Evidence::Refused | Evidence::Silent => Verdict::Silence,
         }
@@ -237,9 +220,8 @@ fn word_of(v1::PeekResponse { outcome, epoch }: v1::PeekResponse) -> Word {
     match outcome {
         Some(Peeked::Replay(replay)) => Replay::from_message(replay).map(Outcome::Replay).map_or(Word::None, answered),
         Some(Peeked::Mismatch(_)) => answered(Outcome::Mismatch),
-        Some(Peeked::Unused(unused)) if unused.confirmed => {
-            Word::Final(Verdict::Unused { has_record: unused.released })
-        }
+        Some(Peeked::OtherCaller(_)) => Word::Final(Verdict::OtherCaller),
+        Some(Peeked::Unused(unused)) if unused.confirmed => Word::Final(Verdict::Unused),
         Some(Peeked::Unused(unused)) => Word::Unconfirmed(unused),
         Some(Peeked::InUse(_)) | None => Word::Final(Verdict::Closed),
     }
@@ -263,9 +245,8 @@ fn weigh(finding: Finding, word: &Word) -> Evidence {
         (Finding::Refused, _) => Evidence::Refused,
         (Finding::Silent, _) => Evidence::Silent,
         (Finding::Old, _) | (_, Word::Old) => Evidence::Old,
-        (Finding::Healthy, Word::Unconfirmed(unused @ v1::Unused { healthy: true, .. }))
-        | (Finding::Unhealthy, Word::Unconfirmed(unused)) => Evidence::Unused { has_record: unused.released },
-        (Finding::Unhealthy, Word::Unavailable) => Evidence::Unused { has_record: false },
+        (Finding::Healthy, Word::Unconfirmed(v1::Unused { healthy: true, .. }))
+        | (Finding::Unhealthy, Word::Unconfirmed(_) | Word::Unavailable) => Evidence::Unused,
         (Finding::Healthy | Finding::Unhealthy | Finding::Unknown, _) => Evidence::Blocks,
     }
 }
@@ -277,7 +258,7 @@ mod tests {
     #[test]
     fn a_word_counts_only_where_no_better_node_answers() {
         let unused = |healthy| Word::Unconfirmed(v1::Unused { confirmed: false, healthy, released: false });
-        let counts = Evidence::Unused { has_record: false };
+        let counts = Evidence::Unused;
         for (finding, word, expected) in [
             (Finding::Unhealthy, unused(false), counts),
             (Finding::Unhealthy, Word::Unavailable, counts),

@@ -317,14 +317,21 @@ impl Grant {
     /// # Errors
     /// If the store did not confirm.
     pub async fn release(&self) -> Result<UpdateOutcome, Error> {
+        self.release_with(None).await
+    }
+
+    /// Releases the grant. A `refusal` is a response that the store keeps for the caller with that digest.
+    pub(crate) async fn release_with(&self, refusal: Option<([u8; 16], Envelope)>) -> Result<UpdateOutcome, Error> {
         match &self.second {
-            None => self.release_here().await,
-            Some(second) => Box::pin(update_in_both(self.release_here(), second.release_here())).await,
+            None => self.release_here(refusal).await,
+            Some(second) => {
+                Box::pin(update_in_both(self.release_here(refusal.clone()), second.release_here(refusal))).await
+            }
         }
     }
 
-    async fn release_here(&self) -> Result<UpdateOutcome, Error> {
-        let held = self.client.release(self.id.clone()).await?;
+    async fn release_here(&self, refusal: Option<([u8; 16], Envelope)>) -> Result<UpdateOutcome, Error> {
+        let held = self.client.release(self.id.clone(), refusal).await?;
         self.advance(FINISHED);
         Ok(held)
     }

@@ -61,7 +61,7 @@ async fn reserve_in_new(new: &MoveTo, reserve: Reserve) -> Result<Outcome, Error
 async fn reserve_in(cluster: &Client, id: u32, reserve: Reserve) -> Result<ReserveResponse, Error> {
     let prefix = [BOTH_CLUSTERS_NONCE, &id.to_be_bytes()].concat();
     // The other cluster may work, and its callers would repeat an unprotected execution without a flag.
-    cluster.reserve_here(Reserve { fails_open: None, ..reserve }, &prefix).await.map_err(Error::without_failing_open)
+    cluster.reserve_here(Reserve { fails_open: false, ..reserve }, &prefix).await.map_err(Error::without_failing_open)
 }
 
 /// Returns the record of the cluster in which the key has come further; the old one's if there is no difference.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::error::{Certainty, Error};
-use super::gate::FailsOpen;
 use super::grant::Grant;
 use crate::http::Quota;
 use crate::keys::IdempotencyKey;
@@ -73,7 +72,7 @@ pub struct Reserve {
     /// The layer makes it for a request that has not begun, so it waits only briefly for a node that is behind.
     pub(crate) is_new_request: bool,
     /// If the call fails, the gate decides whether its request runs.
-    pub(crate) fails_open: Option<FailsOpen>,
+    pub(crate) fails_open: bool,
 }
 
 /// Omits the request, whose headers may have credentials.
@@ -92,7 +91,7 @@ impl Reserve {
     /// Creates a request for a tenant's key. Add a fingerprint with [`Reserve::digest`] or [`Reserve::request`].
     pub fn new(tenant: impl Into<String>, key: impl Into<String>) -> Self {
         let request = v1::ReserveRequest { tenant: tenant.into(), key: key.into(), ..v1::ReserveRequest::default() };
-        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false, fails_open: None }
+        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false, fails_open: false }
     }
 
     /// Sets the fingerprint to a digest that the application computed, such as a SHA-256: 1 to 64 bytes.
@@ -159,6 +158,20 @@ impl Reserve {
     /// Requests a lease of this length instead of the policy's.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.request.lease_ms = Some(millis(lease));
+        self
+    }
+
+    /// States that the work is safe to repeat: after an attempt without an outcome the key is granted again, flagged.
+    /// Otherwise it is held. The severity `critical` and a written `hold` overrule this.
+    pub fn repeatable(mut self) -> Self {
+        self.request.repeatable = true;
+        self
+    }
+
+    /// Names the sender of the request. Unless the key is shared, it then belongs to that caller.
+    #[cfg(feature = "tower")]
+    pub(crate) fn caller(mut self, digest: [u8; 16], is_shared: bool) -> Self {
+        (self.request.caller, self.request.shared) = (Bytes::copy_from_slice(&digest), is_shared);
         self
     }
 
@@ -297,7 +310,7 @@ impl Replay {
 /// let (earlier, later): (FencingToken, FencingToken) = ("1.9".parse()?, "1.10".parse()?);
 /// assert!(earlier < later && later < "2.1".parse()?);
 /// assert_eq!(later.to_string(), "1.10");
-/// # Ok::<(), holdfast_client::client::NoFencingToken>(())
+/// # Ok::<(), holdfast_client::client::ParseFencingTokenError>(())
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FencingToken {

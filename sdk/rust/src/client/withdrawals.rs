@@ -171,7 +171,12 @@ async fn check(client: &Client, reserve: &[u8]) -> Result<KeyState, Error> {
         let options = CallOptions::on(client.partition(&tenant, &key));
         let answer = client.call(Call::Reserve(reserve), options).await?.response;
         if let Answer::Reserve(v1::ReserveResponse { outcome: Some(Outcome::Granted(granted)), .. }) = answer {
-            client.call(Call::Release(v1::ReleaseRequest { tenant, key, token: granted.token }), options).await?;
+            client
+                .call(
+                    Call::Release(v1::ReleaseRequest { tenant, key, token: granted.token, ..Default::default() }),
+                    options,
+                )
+                .await?;
         }
     }
     Ok(state)

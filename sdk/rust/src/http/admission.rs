@@ -17,7 +17,7 @@ pub struct RequestHead<'a> {
     pub method: &'a Method,
     /// Its headers.
     pub headers: &'a HeaderMap,
-    /// Whether the method is protected.
+    /// Whether the method is among the protected ones. Any other write is protected only if a header has its key.
     pub method_is_protected: bool,
     /// Time of arrival, in milliseconds since the Unix epoch. Used only for the age that a request states.
     pub now_unix_ms: u64,
@@ -98,19 +98,23 @@ pub fn admit_with_body(arrived: &RequestHead<'_>, body: ComparedBody<'_>, rules:
 /// Returns the key to protect a request by, `None` if it is not protected, or the reason for which it is refused.
 fn decide(arrived: &RequestHead<'_>, body: ComparedBody<'_>, rules: &Rules) -> Result<Option<KeyHeader>, Refusal> {
     let RequestHead { method, headers, method_is_protected, now_unix_ms } = *arrived;
-    let name = rules.profile().key_header();
-    if !method_is_protected {
-        // In other profiles a key on such a request is ignored. OASIS requires an error.
-        let unsupported = rules.profile() == Profile::Oasis && !method.is_safe() && headers.contains_key(&name);
-        return if unsupported { Err(Refusal::Unsupported) } else { Ok(None) };
-    }
-    let key = rules.key_source().read(rules.profile(), headers, body)?;
+    let source = rules.key_source();
+    let key = match method_is_protected {
+        true => source.read(rules.profile(), headers, body)?,
+        // A member of the body may have the same value in a PUT as in the POST before it, so only a header counts.
+        false if !method.is_safe() => match source.read_header(rules.profile(), headers)? {
+            None => return Ok(None),
+            key => key,
+        },
+        false => return Ok(None),
+    };
     if rules.profile() == Profile::Oasis && *rules.key_source() == KeySource::default() {
         check_first_sent(headers, key.is_some(), now_unix_ms, rules)?;
     }
     match (key, rules.stage()) {
         (Some(key), _) => Ok(Some(key)),
-        (None, _) if rules.key_source().is_webhook() => Err(Refusal::KeyMissing),
+        (None, _) if source.has_no_event(body) => Ok(None),
+        (None, _) if source.is_webhook() => Err(Refusal::KeyMissing),
         (None, Stage::Off | Stage::Optional) => Ok(None),
         (None, Stage::Observe | Stage::Required | Stage::Strict) => Err(Refusal::KeyMissing),
     }
@@ -206,7 +210,7 @@ mod tests {
         {
             assert_eq!(post(lines), "key-invalid", "{lines:?}");
         }
-        assert_eq!(of(&rules, &Method::PUT, &[id, sent]), "repeatability-unsupported");
+        assert_eq!(of(&rules, &Method::PUT, &[id, sent]), "7b7d is protected");
         assert_eq!(of(&rules, &Method::PUT, &[]), "passes");
         assert_eq!(of(&rules, &Method::GET, &[id, sent]), "passes", "it is safe to repeat");
         let off = rules.with_stage(Stage::Off);

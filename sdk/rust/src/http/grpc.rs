@@ -7,6 +7,10 @@ use tonic::Code;
 /// The header or trailer with the status of a call.
 pub const STATUS: &str = "grpc-status";
 
+/// The header or trailer that says after how many milliseconds a call may be sent again (gRFC A6).
+#[cfg(feature = "tower")]
+pub(super) const PUSHBACK: &str = "grpc-retry-pushback-ms";
+
 /// Length of the prefix of every message, in bytes: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
@@ -67,35 +71,29 @@ pub(crate) fn is_passed_on_refusal(fields: &HeaderMap) -> bool {
     status.and_then(|status| status.get_details_error_info()).is_some_and(|info| info.domain == "holdfast")
 }
 
-/// What the status code of a call implies about its execution.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
-    /// The call has a result, which every retry gets.
-    Outcome,
-    /// The call was not executed, and a retry may succeed.
-    NotExecuted,
-    /// The call was not executed. It can succeed after the client has changed the state that the call depends on.
-    Precondition,
-    /// The call may have been executed.
-    Failure,
+/// Returns true if these headers or trailers say when to retry. `RetryInfo` does not count: a handler that returns the
+/// error of a provider copies that, after its effect.
+#[cfg(feature = "tower")]
+pub(super) fn invites_retry(fields: &HeaderMap) -> bool {
+    super::single_header(fields, PUSHBACK).is_some_and(|ms| ms.trim().parse::<u64>().is_ok())
 }
 
-/// Returns the meaning of a code, according to the gRPC documentation of status codes.
-pub(super) const fn meaning(code: Code) -> Meaning {
+/// The HTTP status that ends a key like this code.
+#[cfg(feature = "tower")]
+pub(super) const fn http_status(code: Code) -> u16 {
     match code {
-        Code::Ok | Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => Meaning::Outcome,
-        Code::FailedPrecondition => Meaning::Precondition,
-        Code::Unauthenticated
-        | Code::PermissionDenied
-        | Code::ResourceExhausted
-        | Code::Aborted
-        | Code::Unimplemented => Meaning::NotExecuted,
-        Code::Cancelled
-        | Code::Unknown
-        | Code::DeadlineExceeded
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss => Meaning::Failure,
+        Code::Ok => 200,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::Unauthenticated => 401,
+        Code::PermissionDenied => 403,
+        Code::NotFound => 404,
+        Code::AlreadyExists | Code::Aborted => 409,
+        // Servers refuse an unknown compression with it.
+        Code::Unimplemented => 415,
+        Code::ResourceExhausted => 429,
+        Code::Cancelled | Code::Unknown | Code::Internal | Code::DataLoss => 500,
+        Code::Unavailable => 503,
+        Code::DeadlineExceeded => 504,
     }
 }
 

@@ -146,6 +146,30 @@ impl KeySource {
         }
     }
 
+    /// Returns the key in the headers of a request, for a source that may have it there.
+    pub(super) fn read_header(&self, profile: Profile, headers: &HeaderMap) -> Result<Option<KeyHeader>, Refusal> {
+        let name = match &self.0 {
+            Source::Profile => profile.key_header(),
+            Source::Header(name) => name.clone(),
+            Source::Form(_) => Profile::Default.key_header(),
+            Source::Json { .. }
+            | Source::Webhook(_)
+            | Source::UnverifiedHeader { .. }
+            | Source::UnverifiedJson { .. } => return Ok(None),
+        };
+        read_key(headers, &name).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Whether the id of a delivery would be in a list that is empty, as when a sender tests the address. Any other
+    /// delivery without an id is refused, so that a mistyped pointer does not leave all events unprotected.
+    pub(super) fn has_no_event(&self, body: ComparedBody<'_>) -> bool {
+        let (Source::UnverifiedJson { members, .. }, ComparedBody::Whole(text)) = (&self.0, body) else { return false };
+        let Ok(document) = serde_json::from_slice::<Value>(without_mark(text)) else { return false };
+        let parents =
+            members.iter().flat_map(|member| member.match_indices('/').filter_map(|(at, _)| member.get(..at)));
+        parents.filter_map(|parent| document.pointer(parent)?.as_array()).any(Vec::is_empty)
+    }
+
     /// Returns the key of a request, if it has one.
     pub(super) fn read(
         &self,
@@ -153,10 +177,8 @@ impl KeySource {
         headers: &HeaderMap,
         body: ComparedBody<'_>,
     ) -> Result<Option<KeyHeader>, Refusal> {
-        let from_header = |name| read_key(headers, name).map_err(|error| invalid(error.to_string()));
         let key = match &self.0 {
-            Source::Profile => return from_header(&profile.key_header()),
-            Source::Header(name) => return from_header(name),
+            Source::Profile | Source::Header(_) => return self.read_header(profile, headers),
             Source::Form(field) => return from_form(field, headers, body),
             Source::Json { name, members } | Source::UnverifiedJson { receiver: name, members } => {
                 from_json(name, members, body)?
@@ -217,7 +239,7 @@ fn from_json<S: AsRef<str>>(
 ) -> Result<Option<IdempotencyKey>, Refusal> {
     let text = match body {
         ComparedBody::Whole([]) => return Ok(None),
-        ComparedBody::Whole(text) => text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text),
+        ComparedBody::Whole(text) => without_mark(text),
         ComparedBody::First(first) => {
             return Err(invalid(format!("{READ_FROM} the body: send at most {} bytes", first.len())));
         }
@@ -234,6 +256,10 @@ fn from_json<S: AsRef<str>>(
         });
     }
     Ok(IdempotencyKey::from_parts(name, &ids))
+}
+
+fn without_mark(text: &[u8]) -> &[u8] {
+    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
 fn invalid(detail: String) -> Refusal {

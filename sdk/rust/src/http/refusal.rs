@@ -15,7 +15,7 @@ use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::profile::{Profile, RESULT};
-use super::response_headers::EPOCH;
+use super::response_headers::{EPOCH, SHOULD_RETRY};
 use super::rules::Rules;
 use super::seconds_up;
 use super::stored_response::Unavailable;
@@ -41,10 +41,12 @@ pub enum Refusal {
         /// The time limit, in milliseconds.
         limit_ms: u64,
     },
-    /// The method is not protected, but the client requested protection (OASIS).
-    Unsupported,
     /// The key was used for another request.
     KeyReused,
+    /// The key belongs to other credentials or another host name.
+    OtherCaller,
+    /// The application has failed without a response. Its retries get this in place of one.
+    HandlerFailed,
     /// The key was granted for a fingerprint that cannot be compared with this request.
     NotComparable,
     /// The key is still being executed after the wait.
@@ -164,7 +166,6 @@ pub struct ProblemResponse {
     pub body: Bytes,
 }
 
-const SHOULD_RETRY: HeaderName = HeaderName::from_static("stripe-should-retry");
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 /// Default challenge of a 401 (RFC 9110 section 15.5.2). The layer does not know how the service authenticates its
@@ -201,7 +202,8 @@ impl Refusal {
             | Self::TenantMissing
             | Self::RequestUnreadable
             | Self::RequestTimeout { .. }
-            | Self::Unsupported
+            | Self::OtherCaller
+            | Self::HandlerFailed
             | Self::NotComparable
             | Self::OutcomeUnknown { .. }
             | Self::InDoubt { .. }
@@ -238,7 +240,8 @@ impl Refusal {
             | Self::TenantMissing
             | Self::RequestUnreadable
             | Self::RequestTimeout { .. }
-            | Self::Unsupported
+            | Self::OtherCaller
+            | Self::HandlerFailed
             | Self::KeyReused
             | Self::NotComparable
             | Self::OutcomeUnknown { .. }
@@ -264,9 +267,13 @@ impl Refusal {
             Self::TenantMissing => "the tenant of this request is unknown: send it with credentials".to_owned(),
             Self::RequestUnreadable => "the request body ended early: send the request again".to_owned(),
             Self::RequestTimeout { limit_ms } => format!("the request body did not arrive within {limit_ms} ms"),
-            Self::Unsupported => {
-                "requests with this method are not protected: send the request without the header, once".to_owned()
-            }
+            Self::OtherCaller => "the key was first used with other credentials or another host name, and that \
+                                  request may have been executed: if it was yours, look up its result, and do not \
+                                  send it again under a new key"
+                .to_owned(),
+            Self::HandlerFailed => "the service failed while it executed this request, and the work may have \
+                                    happened: look up its result before you send it again under a new key"
+                .to_owned(),
             Self::KeyReused => "the key was used for another request: use a new key for a new operation".to_owned(),
             Self::NotComparable => "this request cannot be compared with the first one of its key, so it may be \
                                     another request. It was not executed: send it the same way as the first one"
@@ -420,7 +427,8 @@ impl Refusal {
             | Self::TenantMissing
             | Self::RequestUnreadable
             | Self::RequestTimeout { .. }
-            | Self::Unsupported
+            | Self::OtherCaller
+            | Self::HandlerFailed
             | Self::KeyReused
             | Self::NotComparable
             | Self::InProgress { .. }

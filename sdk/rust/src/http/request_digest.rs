@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, Method};
 
+use super::caller::is_secret_header;
 use super::storable::is_never_stored;
 use crate::fingerprint::{Request, Selection, fingerprint_v1, partial_fingerprint};
 
@@ -15,9 +16,6 @@ pub enum ComparedBody<'a> {
     /// them have the same digest, so their responses are not replayed.
     First(&'a [u8]),
 }
-
-/// Request headers that authenticate the caller.
-const CREDENTIALS: [&str; 3] = ["authorization", "proxy-authorization", "cookie"];
 
 /// Limits of a node for the headers of a request: number of lines, bytes of a name, and total bytes of names and
 /// values.
@@ -35,7 +33,7 @@ pub fn described_headers(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
     describe(headers, |_| true)
 }
 
-/// Like [`described_headers`], without `Authorization`, `Proxy-Authorization` and `Cookie`.
+/// Like [`described_headers`], without secrets such as `Authorization`, `Cookie` and `X-API-Key`.
 #[must_use]
 pub fn described_headers_without_credentials(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
     describe(headers, |_| false)
@@ -43,7 +41,7 @@ pub fn described_headers_without_credentials(headers: &HeaderMap) -> Option<Vec<
 
 /// Like [`described_headers`], with only those credentials for whose name `is_sent` returns true.
 pub(crate) fn describe(headers: &HeaderMap, is_sent: impl Fn(&str) -> bool) -> Option<Vec<(String, Bytes)>> {
-    let counts = |name: &str| !is_never_stored(name) && (!CREDENTIALS.contains(&name) || is_sent(name));
+    let counts = |name: &str| !is_never_stored(name) && (!is_secret_header(name) || is_sent(name));
     let lines = headers.iter().filter(|(name, _)| counts(name.as_str()));
     let described: Vec<(String, Bytes)> =
         lines.map(|(name, value)| (name.as_str().to_owned(), Bytes::copy_from_slice(value.as_bytes()))).collect();

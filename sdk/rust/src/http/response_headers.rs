@@ -47,12 +47,16 @@ pub struct ResponseHeaders<'a> {
     pub epoch: Option<&'a str>,
     /// Why a retry will not get this response, if so.
     pub unavailable: Option<Unavailable>,
+    /// The response is a stored failure, whose work may have happened.
+    pub is_outcome_unknown: bool,
 }
 
 pub(super) const EPOCH: HeaderName = HeaderName::from_static("holdfast-epoch");
 const STATUS: HeaderName = HeaderName::from_static("idempotency-status");
 const EXPIRES: HeaderName = HeaderName::from_static("idempotency-expires");
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+const OUTCOME: HeaderName = HeaderName::from_static("idempotency-outcome");
+pub(super) const SHOULD_RETRY: HeaderName = HeaderName::from_static("stripe-should-retry");
 const UNAVAILABLE: HeaderName = HeaderName::from_static("idempotency-replay-unavailable");
 
 impl Status {
@@ -89,7 +93,7 @@ impl ResponseHeaders<'_> {
 
     /// Writes the headers, and replaces those of the application with the same names.
     pub fn write(&self, headers: &mut HeaderMap) {
-        for name in [EXPIRES, REPLAYED, UNAVAILABLE, EPOCH, RESULT] {
+        for name in [EXPIRES, REPLAYED, UNAVAILABLE, OUTCOME, EPOCH, RESULT] {
             headers.remove(name);
         }
         headers.insert(STATUS, HeaderValue::from_static(self.status.as_str()));
@@ -113,6 +117,10 @@ impl ResponseHeaders<'_> {
         if let Some(why) = self.unavailable {
             headers.insert(UNAVAILABLE, HeaderValue::from_static(why.as_str()));
         }
+        if self.is_outcome_unknown {
+            headers.insert(OUTCOME, HeaderValue::from_static("unknown"));
+            headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+        }
         if self.profile == Profile::Oasis && self.is_recorded() {
             headers.insert(RESULT, HeaderValue::from_static("accepted"));
         }
@@ -135,8 +143,16 @@ mod tests {
             headers.append(forged, HeaderValue::from_static("twice"));
         }
         let expires_at_unix_ms = (status == Status::Executed || status == Status::Replayed).then_some(784_111_777_123);
-        ResponseHeaders { status, key: &key, profile, expires_at_unix_ms, epoch: Some("eu/3=7"), unavailable }
-            .write(&mut headers);
+        ResponseHeaders {
+            status,
+            key: &key,
+            profile,
+            expires_at_unix_ms,
+            epoch: Some("eu/3=7"),
+            unavailable,
+            is_outcome_unknown: false,
+        }
+        .write(&mut headers);
         let mut lines: Vec<String> = headers
             .iter()
             .map(|(name, value)| format!("{name}: {}", value.to_str().expect("ASCII header value")))

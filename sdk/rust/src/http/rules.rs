@@ -4,17 +4,17 @@ use core::time::Duration;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use http::{HeaderName, StatusCode};
+use http::HeaderName;
 
 use super::key_source::KeySource;
 use super::profile::{InFlight, Profile};
-use super::storable::{STORED_HEADERS, UNSTORED_STATUSES, is_never_stored};
+use super::storable::{ALL_HEADERS, is_never_stored};
 use crate::fingerprint::{Members, Selection};
 
 /// How much harm a double execution does. Selects the defaults of [`Rules`]. Worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
-    /// Moves money: a key whose lease expired is held until its outcome is known.
+    /// Moves money: every failure holds its key until the outcome is known.
     Critical,
     /// The default for endpoints without a severity.
     High,
@@ -152,6 +152,9 @@ pub struct Rules {
     client_header: Option<HeaderName>,
     fail: FailMode,
     on_lapse: OnLapse,
+    holds_by_default: bool,
+    is_repeatable: bool,
+    has_shared_keys: bool,
     on_failure: Option<OnFailure>,
     in_flight: InFlight,
     lease: Option<Duration>,
@@ -182,7 +185,7 @@ impl Rules {
         const HOUR_S: u64 = 3_600;
         let (fail, on_lapse, retention_s) = match severity {
             Severity::Critical => (FailMode::Closed, OnLapse::Hold, 7 * 24 * HOUR_S),
-            Severity::High => (FailMode::Closed, OnLapse::Regrant, 3 * 24 * HOUR_S),
+            Severity::High => (FailMode::Closed, OnLapse::Hold, 3 * 24 * HOUR_S),
             Severity::Medium => (FailMode::Open, OnLapse::Regrant, 24 * HOUR_S),
             Severity::Low => (FailMode::Open, OnLapse::Regrant, HOUR_S),
         };
@@ -194,6 +197,9 @@ impl Rules {
             client_header: None,
             fail,
             on_lapse,
+            holds_by_default: severity == Severity::High,
+            is_repeatable: false,
+            has_shared_keys: false,
             on_failure: None,
             in_flight: InFlight::Conflict,
             lease: None,
@@ -207,7 +213,7 @@ impl Rules {
             has_own_selection: false,
             fingerprint_headers: None,
             statuses: None,
-            headers: STORED_HEADERS.iter().map(|name| (*name).to_owned()).collect(),
+            headers: [ALL_HEADERS.to_owned()].into(),
             max_request_bytes: DEFAULT_BODY_BYTES,
             max_response_bytes: DEFAULT_BODY_BYTES,
         }
@@ -260,12 +266,33 @@ impl Rules {
     /// the severity.
     #[must_use]
     pub fn with_on_lapse(self, on_lapse: OnLapse) -> Self {
-        Self { on_lapse, ..self }
+        Self { on_lapse, holds_by_default: false, ..self }
     }
 
-    /// Sets what happens to a key whose execution ended with a 5xx or 408 that is not stored. [`OnFailure::Release`]
-    /// states that such a request has had no effect, so its retry is not flagged. Default: under [`OnLapse::Regrant`]
-    /// the retry is executed at once, as a possible duplicate; under [`OnLapse::Hold`] the key is left to lapse.
+    /// Declares that the store holds a key whose lease expired only because nothing else was chosen, as under
+    /// [`Severity::High`]. A 5xx is then stored, and [`Rules::repeatable`] applies.
+    #[must_use]
+    pub fn with_hold_by_default(self) -> Self {
+        Self { on_lapse: OnLapse::Hold, holds_by_default: true, ..self }
+    }
+
+    /// States that the work is safe to repeat: after a failure or a crash a retry runs, as a possible duplicate. The
+    /// severity `critical` and a written `hold` overrule it.
+    #[must_use]
+    pub fn repeatable(self) -> Self {
+        Self { is_repeatable: true, ..self }
+    }
+
+    /// States that all callers are one, so that any of them gets the response of a key. Default: a key without a scope
+    /// belongs to the credentials and the host name that first used it.
+    #[must_use]
+    pub fn with_shared_keys(self) -> Self {
+        Self { has_shared_keys: true, ..self }
+    }
+
+    /// Sets what happens to a key whose execution ended with a 5xx or 408. [`OnFailure::Release`] states that such a
+    /// request has had no effect, so its retry runs without a flag. Default: under [`Severity::High`] the response is
+    /// stored, under [`OnLapse::Hold`] the key is held, and under [`OnLapse::Regrant`] the retry runs at once, flagged.
     #[must_use]
     pub fn with_on_failure(self, on_failure: OnFailure) -> Self {
         Self { on_failure: Some(on_failure), ..self }
@@ -325,22 +352,21 @@ impl Rules {
         Self { selection, has_own_selection: true, ..self }
     }
 
-    /// Declares the request headers that the fingerprint of the store's policy covers. The layer sends the store
-    /// `Authorization` and `Cookie` only if they are among them. Default: unknown, so it sends both.
+    /// Declares the request headers that the fingerprint of the store's policy covers. The layer sends the store a
+    /// credential only if it is among them. Default: the layer reads them from the store.
     #[must_use]
     pub fn with_fingerprint_headers<S: AsRef<str>>(self, names: impl IntoIterator<Item = S>) -> Self {
         let names = names.into_iter().map(|name| name.as_ref().to_ascii_lowercase());
         Self { fingerprint_headers: Some(names.collect()), ..self }
     }
 
-    /// Sets the statuses that are stored. Default: 200 to 499 without [`UNSTORED_STATUSES`], and 402 and 500 to 599 if
-    /// the profile stores them.
+    /// Sets the statuses that are stored. Any other 4xx releases the key. Default: the table in docs/reference/endings.md.
     #[must_use]
     pub fn with_statuses(self, statuses: impl IntoIterator<Item = u16>) -> Self {
         Self { statuses: Some(statuses.into_iter().collect()), ..self }
     }
 
-    /// Sets the headers that are stored; names are case-insensitive. Default: [`STORED_HEADERS`]. With `set-cookie`
+    /// Sets the headers that are stored; names are case-insensitive. Default: [`ALL_HEADERS`]. With `set-cookie`
     /// the layer stores cookies, which are credentials: docs/reference/middleware.md says who gets them.
     ///
     /// # Errors
@@ -416,20 +442,30 @@ impl Rules {
     /// Returns what the store does with a key whose lease expired.
     #[must_use]
     pub fn on_lapse(&self) -> OnLapse {
-        self.on_lapse
+        if self.holds_by_default && self.is_repeatable { OnLapse::Regrant } else { self.on_lapse }
     }
 
-    /// Returns what happens to a key whose execution ended with a 5xx or 408 that is not stored.
+    /// Returns true if keys are held only because nothing else was chosen.
     #[must_use]
-    pub fn on_failure(&self) -> OnFailure {
-        self.on_failure.unwrap_or(match self.on_lapse {
-            OnLapse::Regrant => OnFailure::Release,
-            OnLapse::Hold => OnFailure::Lapse,
-        })
+    pub fn holds_by_default(&self) -> bool {
+        self.holds_by_default && !self.is_repeatable
     }
 
-    pub(super) fn has_own_on_failure(&self) -> bool {
-        self.on_failure.is_some()
+    /// Whether someone has chosen `hold`.
+    #[cfg(feature = "tower")]
+    pub(crate) fn insists_on_hold(&self) -> bool {
+        self.on_lapse == OnLapse::Hold && !self.holds_by_default
+    }
+
+    #[cfg(feature = "tower")]
+    pub(crate) fn has_shared_keys(&self) -> bool {
+        self.has_shared_keys
+    }
+
+    /// Returns what was chosen for a key whose execution ended with a 5xx or 408.
+    #[must_use]
+    pub fn on_failure(&self) -> Option<OnFailure> {
+        self.on_failure
     }
 
     /// Returns the response to a retry whose key is still being executed.
@@ -486,31 +522,16 @@ impl Rules {
         self.has_own_selection
     }
 
-    /// Returns true unless the store's policy is declared not to compare this request header.
+    /// The request headers that the fingerprint of the store's policy covers, if they are known.
     #[cfg(feature = "tower")]
-    pub(crate) fn may_compare_header(&self, name: &str) -> bool {
-        self.fingerprint_headers.as_ref().is_none_or(|names| names.contains(name))
+    pub(crate) fn fingerprint_headers(&self) -> Option<&BTreeSet<String>> {
+        self.fingerprint_headers.as_ref()
     }
 
-    /// Returns true if requests are known to be compared by this header.
-    #[cfg(feature = "tower")]
-    pub(crate) fn compares_header(&self, name: &str) -> bool {
-        self.selection.headers().iter().chain(self.fingerprint_headers.iter().flatten()).any(|header| header == name)
-    }
-
-    /// Returns true if a response with this status is stored.
+    /// Returns the statuses that are stored, if a list was set.
     #[must_use]
-    pub fn stores_status(&self, status: StatusCode) -> bool {
-        let status = status.as_u16();
-        match &self.statuses {
-            Some(statuses) => statuses.contains(&status),
-            None => match status {
-                402 if self.profile.stores_refused_payments() => true,
-                200..=499 => !UNSTORED_STATUSES.contains(&status),
-                500..=599 => self.profile.stores_failures(),
-                _ => false,
-            },
-        }
+    pub fn statuses(&self) -> Option<&BTreeSet<u16>> {
+        self.statuses.as_ref()
     }
 
     /// Returns true if a response header is stored: those that are named, and those that are required to read the body.
@@ -518,6 +539,7 @@ impl Rules {
     pub fn stores_header(&self, name: &HeaderName) -> bool {
         [http::header::CONTENT_TYPE, http::header::CONTENT_ENCODING].contains(name)
             || self.headers.contains(name.as_str())
+            || (name != http::header::SET_COOKIE && self.headers.contains(ALL_HEADERS))
     }
 
     /// Returns the maximum size of a request body that is compared whole, in bytes.

@@ -1,54 +1,18 @@
 //! Which statuses and headers of a response are stored by default, and which headers never are.
 
-/// Headers that are stored by default. They include those of CORS, so that a script that could read the first response
-/// can read its replay.
-pub const STORED_HEADERS: &[&str] = &[
-    "access-control-allow-credentials",
-    "access-control-allow-origin",
-    "access-control-expose-headers",
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "etag",
-    "last-modified",
-    "link",
-    "location",
-    "vary",
-];
+/// In a list of stored headers, stands for all that can be stored, except `set-cookie`. It is the default.
+pub const ALL_HEADERS: &str = "*";
 
-/// Statuses of the application that are not stored by default: nothing was executed, and the client sends the same key
-/// again. Either later (408, 409, 425, 429), or after it has done what the response requests: 307 and 308 redirect it
-/// to another address, 401, 402, 403 and 407 request credentials or a payment, 412, 417 and 428 concern its conditions,
-/// 421, 423 and 426 the connection or a lock, 411, 415 and 431 the form of the message, such as its compression.
+/// Statuses that are not stored by default. After all but 408 the client sends the same key again, and the request has
+/// to run then: 307 and 308 redirect it, and the others refuse the form of the message, such as its compression. With 408,
+/// timeout middleware cuts a handler short, so it counts as a 5xx.
 ///
-/// 301, 302 and 303 are stored: a client that follows them sends a GET, so they are the usual response to an executed
-/// form. [`Profile::Stripe`](super::Profile) stores 402 as well: there it is a declined card, which is an outcome.
-pub const UNSTORED_STATUSES: &[u16] =
-    &[307, 308, 401, 402, 403, 407, 408, 409, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431];
-
-/// Headers that version 0.1 stored by default.
-#[deprecated(note = "use `STORED_HEADERS`: the default has more headers now")]
-pub const DEFAULT_HEADERS: [&str; 9] = [
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "etag",
-    "last-modified",
-    "link",
-    "location",
-];
-
-/// Statuses that version 0.1 did not store by default.
-#[deprecated(note = "use `UNSTORED_STATUSES`: the default has more statuses now")]
-pub const DEFAULT_SKIPPED: [u16; 6] = [401, 403, 408, 409, 425, 429];
+/// 301, 302 and 303 are stored: a client that follows them sends a GET, so they are the usual response to an executed form.
+pub const UNSTORED_STATUSES: &[u16] = &[307, 308, 407, 408, 411, 415, 417, 421, 425, 426, 428, 431];
 
 /// Response headers that belong to one connection, moment, caller or trace, and are never stored under their names. Only
 /// `set-cookie` can be chosen: the layer stores it in a form that hides it from other readers.
-pub const NEVER_STORED: [&str; 29] = [
+pub const NEVER_STORED: [&str; 28] = [
     "b3",
     "connection",
     "content-length",
@@ -68,7 +32,6 @@ pub const NEVER_STORED: [&str; 29] = [
     "transfer-encoding",
     "uber-trace-id",
     "upgrade",
-    "www-authenticate",
     "x-amzn-trace-id",
     "x-b3-flags",
     "x-b3-parentspanid",

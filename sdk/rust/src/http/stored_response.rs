@@ -65,6 +65,12 @@ pub enum Stored {
 const TRAILER_PREFIX: &str = "holdfast-trailer-";
 const UNAVAILABLE: &str = "holdfast-replay-unavailable";
 const SHA256: &str = "holdfast-body-sha256";
+/// Marks a stored failure, whose work may have happened.
+#[cfg(feature = "tower")]
+const OUTCOME: &str = "holdfast-outcome";
+/// The SHA-256 of a whole request body, of which the store has compared only the beginning.
+#[cfg(feature = "tower")]
+pub(crate) const REQUEST_SHA256: &str = "holdfast-request-sha256";
 
 impl Unavailable {
     /// Returns the value of the header `Idempotency-Replay-Unavailable`.
@@ -119,6 +125,18 @@ pub fn encode_outcome(status: StatusCode, why: Unavailable, sha256: Option<[u8; 
         envelope = envelope.header(SHA256, hex(&sha256));
     }
     envelope
+}
+
+/// Marks an envelope as that of a failure whose work may have happened.
+#[cfg(feature = "tower")]
+pub(crate) fn mark_unknown_outcome(envelope: Envelope) -> Envelope {
+    envelope.header(OUTCOME, "unknown")
+}
+
+/// Whether an envelope has the mark of [`mark_unknown_outcome`].
+#[cfg(feature = "tower")]
+pub(crate) fn is_unknown_outcome(envelope: &Envelope) -> bool {
+    envelope.headers.iter().any(|(name, value)| name == OUTCOME && value == "unknown")
 }
 
 /// Decodes an envelope, and drops headers that are never stored, since other clients may have stored them. `None` if it
@@ -188,9 +206,10 @@ mod tests {
             ("link", "</a>; rel=next"),
             ("link", "</b>; rel=last"),
             ("content-encoding", "gzip"),
+            ("x-charge", "7"),
         ]);
         let replayed = back(&response, &Rules::default());
-        assert_eq!(replayed, Response { headers: kept, trailers: None, ..response.clone() });
+        assert_eq!(replayed, Response { headers: kept, ..response.clone() });
         let rules = Rules::default().with_headers(["x-charge", "x-sum"]).expect("headers of the application");
         let replayed = back(&response, &rules);
         // These two are always stored, because the body cannot be read without them.
@@ -205,15 +224,16 @@ mod tests {
         let trailers = fields(&[("grpc-status", "5"), ("grpc-message", "no%20charge"), ("x-other", "1")]);
         let body = Bytes::from_static(&[0, 0, 0, 0, 0]);
         let response = Response { status: StatusCode::OK, headers, body, trailers: Some(trailers) };
-        let replayed = back(&response, &Rules::default());
+        let rules = Rules::default().with_headers(["location"]).expect("header of the application");
+        let replayed = back(&response, &rules);
         assert_eq!(replayed.headers, fields(&[("content-type", "application/grpc")]));
         assert_eq!(replayed.trailers, Some(fields(&[("grpc-status", "5"), ("grpc-message", "no%20charge")])));
 
         let headers = fields(&[("content-type", "application/grpc"), ("grpc-status", "3")]);
         let at_once = Response { headers, body: Bytes::new(), trailers: None, ..response };
-        assert_eq!(back(&at_once, &Rules::default()), at_once);
+        assert_eq!(back(&at_once, &rules), at_once);
         let no_call = Response { headers: fields(&[("grpc-status", "3")]), ..at_once };
-        assert!(back(&no_call, &Rules::default()).headers.is_empty());
+        assert!(back(&no_call, &rules).headers.is_empty());
     }
 
     #[test]

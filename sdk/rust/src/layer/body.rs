@@ -2,8 +2,8 @@
 //! optional watch observes the data.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -11,10 +11,8 @@ use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
-use tonic::Code;
 
 use super::traffic::RequestDigest;
-use crate::http::grpc;
 
 /// A body that has passed the layer. Data, trailers and errors are those of the original body.
 pub struct LayerBody<B: Body> {
@@ -29,8 +27,9 @@ pub struct LayerBody<B: Body> {
 
 /// Observer of a body that is passed on.
 pub(super) enum BodyObserver {
-    /// Records whether a request continued after its compared part, and whether it has ended or broken off.
-    Request(Arc<RequestProgress>),
+    /// Records whether a request continued after its compared part, and whether it has ended or broken off. A request
+    /// that is longer than that part is hashed.
+    Request(Arc<RequestProgress>, Option<Box<Sha256>>),
     /// Compares a request without a key with earlier ones.
     WithoutKey(Box<RequestDigest>),
     /// Reports how a response ended.
@@ -45,6 +44,7 @@ pub(super) struct RequestProgress {
     continued: AtomicBool,
     complete: AtomicBool,
     broken: AtomicBool,
+    sha256: OnceLock<[u8; 32]>,
 }
 
 /// The copy of a request that was passed on.
@@ -58,15 +58,14 @@ pub(super) struct BodyCopy {
 /// Data collected while a response is passed on, for the task that waits for its end.
 pub(super) struct ResponseDigest {
     hash: Sha256,
-    ended: Option<oneshot::Sender<StreamEnd>>,
+    ended: oneshot::Sender<StreamEnd>,
 }
 
-/// A response that was passed on completely.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct StreamEnd {
-    pub(super) sha256: [u8; 32],
-    /// The status of a gRPC call, if its trailers contain one.
-    pub(super) code: Option<Code>,
+/// How a response that was passed on has ended. Nothing is sent if its caller leaves before that.
+#[derive(Debug)]
+pub(super) enum StreamEnd {
+    Whole { sha256: [u8; 32], trailers: Option<HeaderMap> },
+    Broken,
 }
 
 impl<B: Body> LayerBody<B> {
@@ -147,10 +146,10 @@ impl<B: Body> Body for LayerBody<B> {
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 Some(Err(error)) => {
-                    if let Some(BodyObserver::Request(progress)) = &this.watch {
-                        progress.broken.store(true, Ordering::Release);
+                    if let Some(watch) = this.watch.take() {
+                        watch.break_off();
                     }
-                    (this.partly_buffered, this.watch) = (None, None);
+                    this.partly_buffered = None;
                     return Poll::Ready(Some(Err(error)));
                 }
                 None => this.partly_buffered = None,
@@ -210,20 +209,21 @@ impl BodyObserver {
 
     pub(super) fn of_response() -> (Self, oneshot::Receiver<StreamEnd>) {
         let (ended, end) = oneshot::channel();
-        (Self::Response(Box::new(ResponseDigest { hash: Sha256::new(), ended: Some(ended) })), end)
+        (Self::Response(Box::new(ResponseDigest { hash: Sha256::new(), ended })), end)
     }
 
     /// Observes the buffered part.
     fn buffered(&mut self, data: &Bytes) {
         match self {
-            Self::Request(_) => {}
+            Self::Request(_, hash) => hash.iter_mut().for_each(|hash| hash.update(data)),
             Self::WithoutKey(_) | Self::Response(_) | Self::Copy { .. } => self.data(data),
         }
     }
 
     fn data(&mut self, data: &Bytes) {
         match self {
-            Self::Request(passed) => {
+            Self::Request(passed, hash) => {
+                hash.iter_mut().for_each(|hash| hash.update(data));
                 passed.continued.fetch_or(!data.is_empty(), Ordering::AcqRel);
             }
             Self::WithoutKey(digest) => digest.update(data),
@@ -241,14 +241,25 @@ impl BodyObserver {
         }
     }
 
+    fn break_off(self) {
+        match self {
+            Self::Request(progress, _) => progress.broken.store(true, Ordering::Release),
+            Self::Response(digest) => drop(digest.ended.send(StreamEnd::Broken)),
+            Self::WithoutKey(_) | Self::Copy { .. } => {}
+        }
+    }
+
     fn end(self, trailers: Option<&HeaderMap>) {
         match self {
-            Self::Request(passed) => passed.complete.store(true, Ordering::Release),
+            Self::Request(passed, hash) => {
+                let _once = hash.map(|hash| passed.sha256.set(hash.finalize().into()));
+                passed.complete.store(true, Ordering::Release);
+            }
             Self::WithoutKey(digest) => digest.compare(),
             Self::Response(ending) => {
                 let ResponseDigest { hash, ended } = *ending;
-                let ended_as = StreamEnd { sha256: hash.finalize().into(), code: trailers.and_then(grpc::status) };
-                let _gone = ended.map(|ended| ended.send(ended_as));
+                let _gone =
+                    ended.send(StreamEnd::Whole { sha256: hash.finalize().into(), trailers: trailers.cloned() });
             }
             Self::Copy { kept, copied, .. } => {
                 let _gone = copied.map(|copied| copied.send(BodyCopy { body: kept.freeze(), is_truncated: false }));
@@ -266,6 +277,11 @@ impl RequestProgress {
     /// Returns true if the request was read to its end.
     pub(super) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
+    }
+
+    /// The SHA-256 of a request that is longer than its compared part, once it was read to its end.
+    pub(super) fn sha256(&self) -> Option<[u8; 32]> {
+        self.sha256.get().copied()
     }
 
     /// Returns true if the application got an error in place of the rest of the request.

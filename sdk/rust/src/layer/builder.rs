@@ -12,12 +12,13 @@ use super::events::RequestEvent;
 use super::hold_check::HoldCheck;
 use super::in_flight::InFlightExecutions;
 use super::memory_budget::{self, MemoryBudget};
+use super::service::UNNAMED_RECEIVER;
 use super::tasks::{self, TaskSet};
 use super::traffic::{REPORT_PERIOD, ReportSettings, Reporter};
 use super::warnings::Warnings;
 use super::{IdempotencyLayer, RulesSource, Shared, Subject};
 use crate::client::{Client, Error};
-use crate::http::{Rules, endpoint_name};
+use crate::http::{Rules, Stage, endpoint_name};
 
 /// Default time limit for receiving the body of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,7 +29,10 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds an [`IdempotencyLayer`].
 #[must_use = "a builder protects nothing"]
-pub struct Builder(Shared, ReportSettings);
+pub struct Builder(Shared, ReportSettings, IsSignedWebhook);
+
+/// Whether the rules are known to be those of a signed webhook before the first request.
+type IsSignedWebhook = bool;
 
 impl Builder {
     pub(super) fn new(client: Client) -> Self {
@@ -36,10 +40,11 @@ impl Builder {
         let shared = Shared {
             client,
             tenant: Arc::new(|_| Some("default".to_owned())),
-            has_one_tenant: true,
             scope: None,
             endpoint: Arc::new(|parts| endpoint_name(parts.method.as_str(), parts.uri.path())),
             rules: RulesSource::Application(Arc::new(move |_| Arc::clone(&rules))),
+            has_named_endpoints: false,
+            policies: Contracts::new(Arc::new(|rules| rules.with_stage(Stage::Optional))),
             comparison: Comparison::Automatic,
             methods: vec![Method::POST, Method::PATCH],
             pages: "/errors/".to_owned(),
@@ -57,14 +62,13 @@ impl Builder {
             responses: MemoryBudget::new(memory_budget::DEFAULT_BYTES),
             reporter: None,
         };
-        Self(shared, ReportSettings::default())
+        Self(shared, ReportSettings::default(), false)
     }
 
     /// Sets the tenant of all keys. Default: `default`.
     pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
         let tenant = tenant.into();
         self.0.tenant = Arc::new(move |_| Some(tenant.clone()));
-        self.0.has_one_tenant = true;
         self
     }
 
@@ -72,7 +76,6 @@ impl Builder {
     /// value that a client may choose. A request without a tenant is refused (`tenant-missing`).
     pub fn tenant_of(mut self, tenant: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
         self.0.tenant = Arc::new(tenant);
-        self.0.has_one_tenant = false;
         self
     }
 
@@ -93,7 +96,7 @@ impl Builder {
     /// compared by it, so it must not change while keys are retained. Default: method and path, without the query. For
     /// axum: `|parts| parts.extensions.get::<MatchedPath>().map_or_else(…)`.
     pub fn endpoint_of(mut self, name: impl Fn(&Parts) -> String + Send + Sync + 'static) -> Self {
-        self.0.endpoint = Arc::new(name);
+        (self.0.endpoint, self.0.has_named_endpoints) = (Arc::new(name), true);
         self
     }
 
@@ -109,6 +112,7 @@ impl Builder {
     /// Like [`Builder::follow_policies`], with changes to the rules, such as `|rules| rules.with_profile(Profile::Ietf)`.
     /// They also apply while no policy is known. The function is not called for each request, and must not block.
     pub fn follow_policies_with(mut self, adjust: impl Fn(Rules) -> Rules + Send + Sync + 'static) -> Self {
+        self.2 = adjust(Rules::default()).key_source().as_webhook().is_some();
         self.0.rules = RulesSource::Store(Box::new(Contracts::new(Arc::new(adjust))));
         self
     }
@@ -118,8 +122,9 @@ impl Builder {
     ///
     /// If they hold keys and the store's policy for an endpoint does not, its first request logs a warning.
     pub fn rules(self, rules: Rules) -> Self {
-        let rules = Arc::new(rules);
-        self.rules_of(move |_| Arc::clone(&rules))
+        let (is_signed_webhook, rules) = (rules.key_source().as_webhook().is_some(), Arc::new(rules));
+        let Self(shared, reports, _) = self.rules_of(move |_| Arc::clone(&rules));
+        Self(shared, reports, is_signed_webhook)
     }
 
     /// Sets the function that returns the rules of a request, by its tenant and endpoint. It is called for every
@@ -136,9 +141,8 @@ impl Builder {
         self
     }
 
-    /// Makes the store compare requests by its policy for the endpoint, as by default, but also with the headers
-    /// `Authorization` and `Cookie`, which a policy may select, also if the rules have their own selection, and also on
-    /// nodes of version 0.1. A request that is longer than the buffered part is treated as by default.
+    /// Makes the store compare requests by its policy for the endpoint, as by default, but also if the rules have their
+    /// own selection. A request that is longer than the buffered part is treated as by default.
     pub fn compare_in_store(mut self) -> Self {
         self.0.comparison = Comparison::InStore;
         self
@@ -151,7 +155,8 @@ impl Builder {
         self
     }
 
-    /// Sets the methods whose requests are protected; others pass. Default: POST and PATCH.
+    /// Sets the methods of which a stage can require a key. Any other write is protected if a header has its key.
+    /// Default: POST and PATCH.
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.0.methods = methods.into_iter().collect();
         self
@@ -243,9 +248,13 @@ impl Builder {
     }
 
     /// Builds the layer.
+    ///
+    /// # Panics
+    /// If its rules are those of a signed webhook, and its endpoint has no name.
     #[must_use]
     pub fn build(self) -> IdempotencyLayer {
-        let Self(shared, reports) = self;
+        let Self(shared, reports, is_signed_webhook) = self;
+        assert!(shared.has_named_endpoints || !is_signed_webhook, "{UNNAMED_RECEIVER}");
         let reporter = reports.is_enabled.then(|| Arc::new(Reporter::new(shared.client.clone(), reports)));
         let hold_check = shared.hold_check.filter(|_| matches!(shared.rules, RulesSource::Application(_)));
         IdempotencyLayer(Arc::new(Shared { hold_check, reporter, ..shared }))

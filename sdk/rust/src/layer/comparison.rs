@@ -8,12 +8,15 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Method, Uri};
 
+use super::RulesSource;
 use super::memory_budget::MemoryShare;
 use super::service::Endpoint;
-use crate::client::{Error, FailsOpen, Reserve, ReserveResponse};
+use crate::client::{Error, Reserve, ReserveResponse};
 use crate::http::{
-    ComparedBody, FailMode, KeyHeader, Rules, describe, described_headers, endpoint_name, request_digest,
+    Caller, ComparedBody, FailMode, KeyHeader, OnLapse, Rules, describe, endpoint_name, is_secret_header,
+    request_digest,
 };
+use crate::keys::IdempotencyKey;
 
 /// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
 pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
@@ -27,7 +30,7 @@ pub(super) enum Comparison {
     /// In the store, with the credentials that its policy may compare. In the layer if the rules have their own selection,
     /// or a node is of version 0.1.
     Automatic,
-    /// In the store, with credentials. The beginning of a longer request as under `Automatic`.
+    /// In the store. The beginning of a longer request as under `Automatic`.
     InStore,
     /// In the layer.
     Local,
@@ -56,47 +59,74 @@ pub(super) struct ReserveInput {
     pub(super) tenant: String,
     pub(super) key: KeyHeader,
     pub(super) compared: ComparedRequest,
+    /// `None` for a webhook that the application verifies.
+    pub(super) caller: Option<Caller>,
+    /// The key belongs to no caller.
+    is_shared: bool,
+    /// The key is one of the layer's own, and stands for no effect. If it were held, it would wait for an operator.
+    is_internal: bool,
     /// The memory share of the compared body, freed when the request has ended.
     pub(super) _taken: Option<MemoryShare>,
 }
 
 impl ReserveInput {
+    pub(super) fn new(tenant: String, key: KeyHeader, compared: ComparedRequest, rules: &Rules) -> Self {
+        let (source, ComparedRequest { uri, headers, .. }) = (rules.key_source(), &compared);
+        let caller = match source.is_webhook() {
+            true => source.as_webhook().map(|_| Caller::of_webhook(key.key.as_str(), uri, headers)),
+            false => Some(Caller::of_request(key.key.as_str(), uri, headers)),
+        };
+        // The scope of a webhook is the name of its endpoint, and says nothing about the caller.
+        let is_shared = rules.has_shared_keys() || (key.key.is_scoped() && !source.is_webhook());
+        Self { tenant, key, compared, caller, is_shared, is_internal: false, _taken: None }
+    }
+
+    /// The same request under a key of the layer's own.
+    pub(super) fn under_internal_key(&self, key: IdempotencyKey) -> Self {
+        let (tenant, key) = (self.tenant.clone(), KeyHeader { key, line: self.key.line.clone() });
+        Self { tenant, key, compared: self.compared.clone(), is_internal: true, _taken: None, ..*self }
+    }
+
+    pub(super) fn has_credentials(&self) -> bool {
+        self.caller.is_some_and(|caller| caller.has_credentials)
+    }
+
     /// Reserves the key. If it was granted for a fingerprint that the store computed, for example of a request through
     /// a gateway, and a digest cannot be compared with that, the call is repeated with the request itself.
     pub(super) async fn reserve(&self, endpoint: &Arc<Endpoint>, wait: Duration) -> Result<ReserveResponse, Error> {
-        self.reserve_or_pass_gate(endpoint, wait, None).await
+        self.reserve_or_pass_gate(endpoint, wait, false).await
     }
 
     /// Like [`ReserveInput::reserve`], for the first call of a request. If that fails and the endpoint fails open, the gate
-    /// gives the outcome, or its decision with the error. `other_key` must be unused too.
+    /// gives the outcome, or its decision with the error.
     pub(super) async fn reserve_first(
         &self,
         endpoint: &Arc<Endpoint>,
         wait: Duration,
-        other_key: impl FnOnce() -> Option<String>,
     ) -> Result<ReserveResponse, Error> {
-        let fails_open = (endpoint.rules.fail() == FailMode::Open).then(|| FailsOpen { other_key: other_key() });
-        self.reserve_or_pass_gate(endpoint, wait, fails_open).await
+        self.reserve_or_pass_gate(endpoint, wait, endpoint.rules.fail() == FailMode::Open).await
     }
 
     async fn reserve_or_pass_gate(
         &self,
         endpoint: &Arc<Endpoint>,
         wait: Duration,
-        fails_open: Option<FailsOpen>,
+        fails_open: bool,
     ) -> Result<ReserveResponse, Error> {
         let client = &endpoint.shared.client;
         let call = || {
             let mut reserve = self.call(endpoint, wait);
-            reserve.fails_open.clone_from(&fails_open);
+            reserve.fails_open = fails_open;
             reserve
         };
         if endpoint.rules.key_source().is_webhook() {
             // Deliveries of one event differ in times and counters, so only the id counts.
             return client.reserve_with_details(call().digest(vec![0; 32])).await;
         }
-        let described = |reserve| self.compared.describe(reserve, endpoint);
-        let is_for_the_store = self.is_for_the_store(endpoint, fails_open.is_some()).await;
+        let policy = self.policy_for_secrets(endpoint).await;
+        let described =
+            |reserve| self.compared.describe(reserve, endpoint, policy.as_deref().unwrap_or(&endpoint.rules));
+        let is_for_the_store = self.is_for_the_store(endpoint, fails_open).await;
         let reserve = match (is_for_the_store != Ok(false)).then(|| described(call())).flatten() {
             Some(reserve) if is_for_the_store.is_ok() => return client.reserve_with_details(reserve).await,
             Some(reserve) => reserve,
@@ -115,6 +145,16 @@ impl ReserveInput {
             }
             response => response,
         }
+    }
+
+    /// The store's rules, if the request has a secret and the application's rules do not say whether the store compares it.
+    async fn policy_for_secrets(&self, endpoint: &Endpoint) -> Option<Arc<Rules>> {
+        let Endpoint { shared, name, rules, .. } = endpoint;
+        let is_needed = rules.fingerprint_headers().is_none()
+            && !sends_digests(rules, shared.comparison)
+            && matches!(shared.rules, RulesSource::Application(_))
+            && self.compared.headers.keys().any(|name| is_secret_header(name.as_str()));
+        if is_needed { Box::pin(shared.policies.known_rules(&shared.client, &self.tenant, name)).await } else { None }
     }
 
     /// Returns whether the store should compute the fingerprint.
@@ -137,6 +177,12 @@ impl ReserveInput {
         let mut reserve = reserve.wait(wait).on_behalf_of(endpoint.client_version.as_str());
         reserve.fails_closed = endpoint.fails_closed();
         reserve.is_new_request = true;
+        if let Some(caller) = self.caller {
+            reserve = reserve.caller(caller.digest, self.is_shared);
+        }
+        if self.is_internal || endpoint.rules.on_lapse() == OnLapse::Regrant {
+            reserve = reserve.repeatable();
+        }
         match endpoint.rules.lease() {
             Some(lease) => reserve.lease(lease),
             None => reserve,
@@ -174,12 +220,13 @@ impl ComparedRequest {
     }
 
     /// Adds the request itself to a call. `None` if the store may not get it, or its headers exceed a node's limits.
-    fn describe(&self, reserve: Reserve, endpoint: &Endpoint) -> Option<Reserve> {
-        let headers = match endpoint.shared.comparison {
-            Comparison::Automatic => describe(&self.headers, |name| endpoint.rules.may_compare_header(name))?,
-            Comparison::InStore => described_headers(&self.headers)?,
-            Comparison::Local => return None,
-        };
+    fn describe(&self, reserve: Reserve, endpoint: &Endpoint, policy: &Rules) -> Option<Reserve> {
+        if endpoint.shared.comparison == Comparison::Local {
+            return None;
+        }
+        // While the policy is unknown, a missing secret could make a retry look like another request.
+        let is_compared = |name: &str| policy.fingerprint_headers().is_none_or(|names| names.contains(name));
+        let headers = describe(&self.headers, is_compared)?;
         let reserve = reserve.request(self.method.as_str(), self.target(), headers, self.body.clone());
         Some(match self.length {
             ComparedLength::Whole => reserve,

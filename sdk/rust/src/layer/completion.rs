@@ -11,13 +11,13 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
-use tonic::Code;
 
 use super::Verdict;
-use super::body::{BodyObserver, LayerBody, RequestProgress};
+use super::body::{BodyObserver, LayerBody, RequestProgress, StreamEnd};
 use super::buffering::{self, BufferLimits};
 use super::comparison::ReserveInput;
-use super::completion_retry::{CompletionResult, CompletionRetry};
+use super::completion_retry::{CompletionResult, CompletionRetry, is_too_large};
+use super::execution::ReceivedStatuses;
 use super::late_response::LateResponse;
 use super::protected_request::CallerResult;
 use super::service::Endpoint;
@@ -26,8 +26,9 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Error, Grant, UpdateOutcome};
 use crate::http::{
-    Disposition, Ending, Grace, OnLapse, ResponseHeaders, Rules, Status, TriedBefore, Unavailable, WebStatus,
-    encode_outcome, encode_response, grpc,
+    Disposition, Ending, Grace, OnLapse, REQUEST_SHA256, Refusal, Reply, ResponseHeaders, Rules, Status, TriedBefore,
+    Unavailable, encode_outcome, encode_response, grpc, hex, is_unknown_outcome, mark_unknown_outcome,
+    web_status_fields,
 };
 
 /// The shortest lease of the store. The attempt of a failed request lapses after it, which flags the next one.
@@ -46,6 +47,7 @@ pub(super) struct ExecutedRequest {
     pub(super) epoch: Option<String>,
     pub(super) unavailable: Option<Unavailable>,
     pub(super) progress: Arc<RequestProgress>,
+    pub(super) received: Arc<ReceivedStatuses>,
     /// Whether an earlier try of the request may have been executed.
     pub(super) may_have_executed: bool,
     /// How long the requested work may continue after the response.
@@ -73,25 +75,20 @@ impl ExecutedRequest {
         self.grace = parts.extensions.remove::<Grace>().map(|Grace(grace)| grace).unwrap_or_default();
         let late = parts.extensions.remove::<LateResponse<R>>();
         let is_grpc = grpc::is_grpc(&parts.headers) && parts.status.is_success();
-        let ending = match (chosen, is_grpc) {
-            (Some(chosen), _) => Some(chosen),
-            // The response is no answer to the whole request, which the caller sends next, and the part that was read may
-            // have had effects. But a size limit in front of the layer also breaks the body, and every retry gets its 413.
-            (None, false) if self.progress.is_broken() && parts.status != StatusCode::PAYLOAD_TOO_LARGE => {
-                Some(Ending::of_unknown_effect(&self.endpoint.rules))
-            }
-            (None, false) if grpc::web_format(&parts.headers).is_some() && parts.status == StatusCode::OK => {
-                self.ending_of_web_call(&parts, None)
-            }
-            (None, false) => Some(Ending::of_status(parts.status, &self.endpoint.rules)),
-            // A call that fails at once has its status in the headers, any other call in the trailers.
-            (None, true) => grpc::status(&parts.headers).map(|code| match grpc::is_passed_on_refusal(&parts.headers) {
-                true => Ending::of_late_code(code, &self.endpoint.rules),
-                false => Ending::of_code(code, &self.endpoint.rules),
-            }),
+        // The response is no answer to the whole request, which the caller sends next, and the part that was read may
+        // have had effects. But a size limit in front of the layer also breaks the body, and every retry gets its 413.
+        let is_broken = !is_grpc && self.progress.is_broken() && parts.status != StatusCode::PAYLOAD_TOO_LARGE;
+        let ending = match chosen {
+            Some(chosen) => Some(chosen),
+            None if is_broken => Some(Ending::of_broken_request(&self.endpoint.rules)),
+            // The status of a call that does not fail at once follows its body.
+            None if is_call(&parts) && grpc::status(&parts.headers).is_none() => None,
+            None => Some(self.ending(&parts, None, None)),
         };
         match ending {
-            Some(Ending::Stored) | None => self.buffer_and_store(parts, body, chosen, is_grpc, caller).await,
+            None | Some(Ending::Stored | Ending::StoredFailure | Ending::Refused) => {
+                self.buffer_and_store(parts, body, chosen, is_grpc, caller).await;
+            }
             Some(ending @ (Ending::Released | Ending::Failed)) => {
                 self.release_and_respond(ending, parts, LayerBody::unbuffered(body), caller).await;
             }
@@ -104,6 +101,54 @@ impl ExecutedRequest {
             }
         }
         None
+    }
+
+    /// Finishes an execution that has ended with an error or a panic, and passes that on.
+    pub(super) async fn fail<R: Body, E>(self, failure: CallerResult<R, E>, caller: ResponseSender<R, E>) {
+        let Endpoint { shared, rules, .. } = &*self.endpoint;
+        self.endpoint.report(Verdict::Died, None);
+        if self.progress.is_broken() || Ending::of_exception(rules) == Ending::Lapses {
+            return drop(caller.send(failure));
+        }
+        let problem = self.endpoint.problem(&Refusal::HandlerFailed, &Refusal::HandlerFailed.detail(), false, None);
+        let response = crate::http::Response {
+            status: problem.status,
+            headers: problem.headers,
+            body: problem.body,
+            trailers: None,
+        };
+        let recording = CompletionRetry::new(&self, Unavailable::SizeExceeded);
+        let mut recording = std::pin::pin!(recording.run(mark_unknown_outcome(encode_response(&response, rules))));
+        let is_late = tokio::time::timeout(shared.record_limit, recording.as_mut()).await.is_err();
+        drop(caller.send(failure));
+        if is_late {
+            let _lapses = recording.await;
+        }
+    }
+
+    /// The ending by the status of a response. `body` and `trailers` have that of a call, if they are at hand.
+    fn ending(&self, parts: &Parts, body: Option<&[u8]>, trailers: Option<&HeaderMap>) -> Ending {
+        let web_fields = || web_status_fields(&parts.headers, body).filter(|_| parts.status == StatusCode::OK);
+        let mut reply = if grpc::is_grpc(&parts.headers) && parts.status.is_success() {
+            let trailers = trailers.filter(|trailers| grpc::status(trailers).is_some());
+            let follows_message = trailers.is_some() && body.is_none_or(|body| !body.is_empty());
+            Reply::of_call(trailers.unwrap_or(&parts.headers), follows_message)
+        } else if let Some((fields, follows_message)) = web_fields() {
+            Reply::of_call(&fields, follows_message)
+        } else {
+            Reply::of_response(parts.status, &parts.headers)
+        };
+        reply.has_run |= self.received.contains(reply.status);
+        Ending::of(reply, self.question.has_credentials(), &self.endpoint.rules)
+    }
+
+    /// Adds to an envelope what a retry has to know about the request and its ending.
+    fn annotate(&self, envelope: Envelope, ending: Ending) -> Envelope {
+        let envelope = if ending == Ending::StoredFailure { mark_unknown_outcome(envelope) } else { envelope };
+        match self.progress.sha256() {
+            Some(sha256) => envelope.header(REQUEST_SHA256, hex(&sha256)),
+            None => envelope,
+        }
     }
 
     /// Buffers and stores a response, unless the status of a gRPC call requires another disposition.
@@ -129,32 +174,25 @@ impl ExecutedRequest {
         };
         match held {
             buffering::BufferedResponse::Whole { body, trailers } => {
-                self.finish_buffered((parts, memory.attach(body), trailers), chosen, is_grpc, caller).await
+                self.finish_buffered((parts, memory.attach(body), trailers), chosen, caller).await
             }
             buffering::BufferedResponse::Longer { held, rest } => {
                 let body = LayerBody::partly_buffered(memory.attach(held), rest);
-                self.stream((parts, body), Unavailable::SizeExceeded, chosen, is_grpc, caller).await;
-            }
-            buffering::BufferedResponse::Streaming { held, rest } if is_grpc => {
-                let body = LayerBody::partly_buffered(memory.attach(held), rest);
-                self.stream((parts, body), Unavailable::Streaming, chosen, is_grpc, caller).await;
+                self.stream((parts, body), Unavailable::SizeExceeded, chosen, caller).await;
             }
             buffering::BufferedResponse::Streaming { held, rest } => {
-                // The stream may never end, so the outcome is recorded before the response begins.
-                let outcome = encode_outcome(parts.status, Unavailable::Streaming, None);
                 let body = LayerBody::partly_buffered(memory.attach(held), rest);
-                self.record(Some(Unavailable::Streaming), outcome, parts, body, caller).await;
+                self.stream((parts, body), Unavailable::Streaming, chosen, caller).await;
             }
-            // The status of a gRPC call follows its body, so the outcome is unknown.
-            buffering::BufferedResponse::Broken { held, error } if is_grpc => {
-                self.lapse_and_respond(parts, LayerBody::truncated(memory.attach(held), error), true, caller).await;
-            }
+            // The caller gets the partial body, as without the layer.
             buffering::BufferedResponse::Broken { held, error } => {
-                // The caller gets the partial body, as without the layer. The status is known, so the outcome is
-                // recorded.
-                let outcome = encode_outcome(parts.status, Unavailable::Streaming, None);
                 let body = LayerBody::truncated(memory.attach(held), error);
-                self.record(Some(Unavailable::Streaming), outcome, parts, body, caller).await;
+                if chosen == Some(Ending::Stored) {
+                    let outcome = encode_outcome(parts.status, Unavailable::Streaming, None);
+                    return self.record(Some(Unavailable::Streaming), outcome, parts, body, caller).await;
+                }
+                // A handler may send its head before its effect, so the status proves nothing.
+                self.lapse_and_respond(parts, body, true, caller).await;
             }
         }
     }
@@ -164,24 +202,11 @@ impl ExecutedRequest {
         self,
         (parts, body, trailers): (Parts, Bytes, Option<HeaderMap>),
         chosen: Option<Ending>,
-        is_grpc: bool,
         caller: ResponseSender<R, E>,
     ) where
         R: Body,
     {
-        let ending = match (chosen, is_grpc) {
-            (Some(chosen), _) => chosen,
-            (None, false) => self.ending_of_web_call(&parts, Some(&body)).unwrap_or(Ending::Stored),
-            (None, true) => {
-                let code = trailers.as_ref().and_then(grpc::status).or_else(|| grpc::status(&parts.headers));
-                // Clients treat a call without a status as failed.
-                let code = code.unwrap_or(Code::Unknown);
-                match body.is_empty() && !trailers.as_ref().is_some_and(grpc::is_passed_on_refusal) {
-                    true => Ending::of_code(code, &self.endpoint.rules),
-                    false => Ending::of_late_code(code, &self.endpoint.rules),
-                }
-            }
-        };
+        let ending = chosen.unwrap_or_else(|| self.ending(&parts, Some(&body), trailers.as_ref()));
         let unavailable = self.unavailable.or_else(|| self.progress.has_continued().then_some(Unavailable::Streaming));
         let envelope = match unavailable {
             None => {
@@ -194,61 +219,60 @@ impl ExecutedRequest {
             }
             Some(why) => encode_outcome(parts.status, why, Some(Sha256::digest(&body).into())),
         };
-        let body = LayerBody::buffered(body, trailers);
+        let (envelope, body) = (self.annotate(envelope, ending), LayerBody::buffered(body, trailers));
         match ending {
-            Ending::Stored => self.record(unavailable, envelope, parts, body, caller).await,
+            Ending::Stored | Ending::StoredFailure => self.record(unavailable, envelope, parts, body, caller).await,
+            Ending::Refused => {
+                let status = self.refuse(envelope).await;
+                self.respond(status, parts, body, caller);
+            }
             Ending::Released | Ending::Failed => self.release_and_respond(ending, parts, body, caller).await,
             Ending::Lapses => self.lapse_and_respond(parts, body, chosen.is_some(), caller).await,
         }
     }
 
-    /// The ending of a gRPC-Web call, whose failures have the HTTP status 200 too. `None` for another response, and if
-    /// the status is not in the part that is at hand.
-    fn ending_of_web_call(&self, parts: &Parts, body: Option<&[u8]>) -> Option<Ending> {
-        let status = WebStatus::read(&parts.headers, body).filter(|_| parts.status == StatusCode::OK)?;
-        Some(status.ending(&self.endpoint.rules))
-    }
-
-    /// Streams a response, and records its outcome when it has ended or its caller has gone.
+    /// Streams a response, and records its outcome when it has ended. A handler may send its head before its effect, so
+    /// the outcome is unknown if the body breaks off, or is cancelled because its caller has left.
     async fn stream<R, E>(
         self,
         (mut parts, body): (Parts, LayerBody<R>),
         why: Unavailable,
         chosen: Option<Ending>,
-        is_grpc: bool,
         caller: ResponseSender<R, E>,
     ) where
         R: Body,
     {
-        let status = parts.status;
-        let (watch, ended) = BodyObserver::of_response();
-        self.add_headers(Status::Executed, None, Some(why), &mut parts);
+        let (head, (watch, ended)) = (parts.clone(), BodyObserver::of_response());
+        // A handler that knows the length of its response has finished its work.
+        let has_length = body.size_hint().exact().is_some() || head.headers.contains_key(header::CONTENT_LENGTH);
+        let is_failure = chosen.is_none() && !is_call(&head) && self.ending(&head, None, None) == Ending::StoredFailure;
+        self.add_headers(Status::Executed, None, Some(why), is_failure, &mut parts);
         // If the caller has gone, this drops the response now instead of after the wait for its end.
         drop(caller.send(Ok(Ok(Response::from_parts(parts, body.observed_by(watch))))));
-        // The request was executed, even if the client reads its response for longer than the lease is extended.
-        let ended =
-            tokio::time::timeout(self.until.since(Moment::now()), with_keepalive(&self.grant, self.until, ended)).await;
-        let ended = ended.ok().and_then(Result::ok);
-        let code = ended.and_then(|ended| ended.code);
-        let ending = match (chosen, code, is_grpc) {
-            (Some(chosen), _, _) => chosen,
-            (None, Some(code), true) => Ending::of_late_code(code, &self.endpoint.rules),
-            (None, _, _) => Ending::Stored,
+        let is_done = chosen.is_some() || (has_length && why == Unavailable::SizeExceeded);
+        // A request that is done is recorded while its lease runs, however slowly its caller reads.
+        let patience = if is_done { self.until.since(Moment::now()) } else { Duration::MAX };
+        let ended = tokio::time::timeout(patience, with_keepalive(&self.grant, self.until, ended)).await;
+        let (ending, sha256) = match ended.ok().and_then(Result::ok) {
+            Some(StreamEnd::Whole { sha256, trailers }) => (self.ending(&head, None, trailers.as_ref()), Some(sha256)),
+            None if is_done => (self.ending(&head, None, None), None),
+            Some(StreamEnd::Broken) | None => (Ending::Lapses, None),
         };
-        match ending {
-            Ending::Stored => {
-                let outcome = encode_outcome(status, why, ended.map(|ended| ended.sha256));
-                match CompletionRetry::new(&self, why).run(outcome).await {
-                    Ok(_) => self.endpoint.report(Verdict::Answered(Status::Executed), None),
-                    Err(error) => self.endpoint.report(Verdict::Answered(Status::Unrecorded), error.as_ref()),
-                }
+        let ending = chosen.unwrap_or(ending);
+        let outcome = self.annotate(encode_outcome(head.status, why, sha256), ending);
+        let (status, error) = match ending {
+            Ending::Stored | Ending::StoredFailure => match CompletionRetry::new(&self, why).run(outcome).await {
+                Ok(_) => (Status::Executed, None),
+                Err(error) => (Status::Unrecorded, error),
+            },
+            Ending::Refused => (self.refuse(outcome).await, None),
+            Ending::Released | Ending::Failed => (self.release(ending).await, None),
+            Ending::Lapses => {
+                self.extend_for_grace().await;
+                (Status::Unknown, None)
             }
-            Ending::Released | Ending::Failed => {
-                let released = self.release(ending).await;
-                self.endpoint.report(Verdict::Answered(released), None);
-            }
-            Ending::Lapses => self.endpoint.report(Verdict::Answered(Status::Unknown), None),
-        }
+        };
+        self.endpoint.report(Verdict::Answered(status), error.as_ref());
     }
 
     /// Records the outcome, and returns the response when it is recorded or the time limit has passed.
@@ -262,7 +286,7 @@ impl ExecutedRequest {
     ) where
         R: Body,
     {
-        let limit = self.endpoint.shared.record_limit;
+        let (limit, is_failure) = (self.endpoint.shared.record_limit, is_unknown_outcome(&envelope));
         let recording = CompletionRetry::new(&self, unavailable.unwrap_or(Unavailable::SizeExceeded));
         let mut recording = std::pin::pin!(recording.run(envelope));
         let (status, recorded) = match tokio::time::timeout(limit, recording.as_mut()).await {
@@ -288,14 +312,14 @@ impl ExecutedRequest {
                 (Status::Unrecorded, None)
             }
             Err(_) => {
-                self.add_headers(Status::Unrecorded, None, unavailable, &mut parts);
+                self.add_headers(Status::Unrecorded, None, unavailable, is_failure, &mut parts);
                 drop(caller.send(Ok(Ok(Response::from_parts(parts, body)))));
                 let error = recording.await.err().flatten();
                 return self.endpoint.report(Verdict::Answered(Status::Unrecorded), error.as_ref());
             }
         };
         let (expires, unavailable) = recorded.map_or((None, unavailable), |(at, unavailable)| (Some(at), unavailable));
-        self.add_headers(status, expires, unavailable, &mut parts);
+        self.add_headers(status, expires, unavailable, is_failure, &mut parts);
         let _gone = caller.send(Ok(Ok(Response::from_parts(parts, body))));
     }
 
@@ -303,7 +327,7 @@ impl ExecutedRequest {
     async fn release_and_respond<R, E>(
         self,
         ending: Ending,
-        mut parts: Parts,
+        parts: Parts,
         body: LayerBody<R>,
         caller: ResponseSender<R, E>,
     ) where
@@ -312,9 +336,32 @@ impl ExecutedRequest {
         let remembering = redirect::remember(&self.endpoint, &self.question, &parts);
         let remembering = tokio::time::timeout(self.endpoint.shared.record_limit, Box::pin(remembering));
         let (status, _remembered) = join(self.release(ending), remembering).await;
+        self.respond(status, parts, body, caller);
+    }
+
+    /// Returns a response that is not the answer of its key.
+    fn respond<R: Body, E>(&self, status: Status, mut parts: Parts, body: LayerBody<R>, caller: ResponseSender<R, E>) {
         self.endpoint.report(Verdict::Answered(status), None);
-        self.add_headers(status, None, None, &mut parts);
+        self.add_headers(status, None, None, false, &mut parts);
         let _gone = caller.send(Ok(Ok(Response::from_parts(parts, body))));
+    }
+
+    /// Releases the key, and has the store keep the response for the credentials that got it.
+    async fn refuse(&self, envelope: Envelope) -> Status {
+        let Some(caller) = self.question.caller.filter(|_| !self.may_have_executed) else {
+            return self.release(Ending::Released).await;
+        };
+        let status = StatusCode::from_u16(envelope.status).unwrap_or_default();
+        let refusing = async {
+            match self.grant.release_with(Some((caller.digest, envelope))).await {
+                Err(error) if is_too_large(&error) => {
+                    let outcome = encode_outcome(status, Unavailable::SizeExceeded, None);
+                    self.grant.release_with(Some((caller.digest, outcome))).await
+                }
+                released => released,
+            }
+        };
+        self.status_after(Box::pin(refusing)).await
     }
 
     async fn release(&self, ending: Ending) -> Status {
@@ -327,6 +374,10 @@ impl ExecutedRequest {
             true => Either::Left(end_as_failed(&self.grant, &self.endpoint.rules)),
             false => Either::Right(self.grant.release()),
         };
+        self.status_after(releasing).await
+    }
+
+    async fn status_after(&self, releasing: impl Future<Output = Result<UpdateOutcome, Error>>) -> Status {
         match tokio::time::timeout(self.endpoint.shared.record_limit, releasing).await {
             Ok(Ok(UpdateOutcome::Done)) => Status::Released,
             // The result is unknown; if the key was not released, its lease expires.
@@ -346,7 +397,7 @@ impl ExecutedRequest {
         R: Body,
     {
         self.endpoint.report(Verdict::Answered(Status::Unknown), None);
-        self.add_headers(Status::Unknown, None, None, &mut parts);
+        self.add_headers(Status::Unknown, None, None, false, &mut parts);
         let response = Response::from_parts(parts, body);
         if !may_still_work || self.grace.is_zero() {
             let _gone = caller.send(Ok(Ok(response)));
@@ -371,10 +422,12 @@ impl ExecutedRequest {
         status: Status,
         expires_at_unix_ms: Option<u64>,
         unavailable: Option<Unavailable>,
+        is_outcome_unknown: bool,
         parts: &mut Parts,
     ) {
         let (key, profile, epoch) = (&self.question.key, self.endpoint.rules.profile(), self.epoch.as_deref());
-        ResponseHeaders { status, key, profile, expires_at_unix_ms, epoch, unavailable }.write(&mut parts.headers);
+        ResponseHeaders { status, key, profile, expires_at_unix_ms, epoch, unavailable, is_outcome_unknown }
+            .write(&mut parts.headers);
         parts.extensions.insert(Verdict::Answered(status));
     }
 }
@@ -386,6 +439,12 @@ async fn end_as_failed(grant: &Grant, rules: &Rules) -> Result<UpdateOutcome, Er
         true => grant.release().await,
         false => grant.extend(SHORTEST_LEASE).await,
     }
+}
+
+/// Returns true for the response to a call of gRPC or gRPC-Web, whose failures have the HTTP status 200 too.
+fn is_call(parts: &Parts) -> bool {
+    (grpc::is_grpc(&parts.headers) && parts.status.is_success())
+        || (grpc::web_format(&parts.headers).is_some() && parts.status == StatusCode::OK)
 }
 
 /// Returns true for server-sent events, which are streamed without waiting for their end.

@@ -7,7 +7,7 @@ use super::completion::ExecutedRequest;
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{self, Completed, Envelope, Error, Outcome, Replay, codes};
-use crate::http::{Unavailable, encode_outcome};
+use crate::http::{Unavailable, encode_outcome, is_unknown_outcome, mark_unknown_outcome};
 
 /// Time limit for all retries.
 const RETRY_LIMIT: Duration = Duration::from_secs(300);
@@ -58,11 +58,12 @@ impl<'a> CompletionRetry<'a> {
                 Ok(completed) => return self.interpret(completed, unavailable).await,
                 Err(error) => error,
             };
-            if matches!(error.code(), "envelope-too-large" | "envelope-invalid") && unavailable.is_none() {
+            if is_too_large(&error) && unavailable.is_none() {
                 // The limits of a node may be lower than those of the rules. The outcome alone always fits.
                 unavailable = Some(self.why);
                 let status = http::StatusCode::from_u16(envelope.status).unwrap_or_default();
-                envelope = encode_outcome(status, self.why, None);
+                let outcome = encode_outcome(status, self.why, None);
+                envelope = if is_unknown_outcome(&envelope) { mark_unknown_outcome(outcome) } else { outcome };
                 continue;
             }
             // A token that is replaced in time still delivers the outcome.
@@ -121,4 +122,9 @@ impl<'a> CompletionRetry<'a> {
             | Outcome::Limited { .. } => None,
         })
     }
+}
+
+/// Whether the store has refused an envelope for its body or its headers.
+pub(super) fn is_too_large(error: &Error) -> bool {
+    matches!(error.code(), "envelope-too-large" | "envelope-invalid")
 }

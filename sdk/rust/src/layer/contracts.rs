@@ -104,6 +104,11 @@ impl Contracts {
         Arc::new(Rules::clone(&rules).with_on_lapse(OnLapse::Hold))
     }
 
+    /// Returns the rules of an endpoint's name, unless its contract cannot be fetched.
+    pub(super) async fn known_rules(&self, client: &Client, tenant: &str, endpoint: &str) -> Option<Arc<Rules>> {
+        Some(Arc::clone(&self.get(&self.names, client, tenant, endpoint).await?.rules))
+    }
+
     /// Returns the last contract that was fetched, and begins a fetch if one is due.
     async fn get(&self, cache: &Mutex<Cache>, client: &Client, tenant: &str, name: &str) -> Option<Arc<KnownContract>> {
         if tenant.len().max(name.len()) > MAX_NAME_BYTES {
@@ -132,7 +137,7 @@ impl Contracts {
         let is_begun = self.fetches.spawn(async move {
             let fetched = match client.contract_with_path_prefixes(&tenant, &endpoint).await {
                 Ok((contract, path_prefixes)) => {
-                    let holds = contract.rules.on_lapse() == OnLapse::Hold && contract.rules.stage() > Stage::Observe;
+                    let holds = contract.rules.insists_on_hold() && contract.rules.stage() > Stage::Observe;
                     let holding_policy = contract.policy.filter(|_| holds);
                     Some(KnownContract { rules: Arc::new(adjust(contract.rules)), holding_policy, path_prefixes })
                 }

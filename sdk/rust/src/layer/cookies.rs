@@ -8,10 +8,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::comparison::ReserveInput;
 use super::service::Endpoint;
-use super::warnings::CREDENTIALS;
 use crate::client::Envelope;
 use crate::http::{Rules, hex};
 
+/// The request headers that decide who gets stored cookies. Stored envelopes have their digest, so the list cannot change.
+const CREDENTIALS: [&str; 4] = ["authorization", "cookie", "x-api-key", "api-key"];
 const COOKIE: &str = "holdfast-cookie";
 const OWNER: &str = "holdfast-cookie-owner";
 

@@ -1,6 +1,7 @@
 //! The execution of a protected request, as the application sees it.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use http::HeaderMap;
@@ -23,23 +24,35 @@ use crate::keys::IdempotencyKey;
 #[derive(Clone, Debug)]
 pub struct Execution {
     pub(crate) grant: Arc<Grant>,
-    /// The key of the request. A later receiver of a webhook's event is granted another one.
-    pub(super) requested: IdempotencyKey,
-    /// The event of a webhook may have run under the key of another receiver.
-    pub(super) may_have_run_elsewhere: bool,
+    pub(crate) received: Arc<ReceivedStatuses>,
 }
+
+/// The statuses of errors that other services have returned to an execution. A handler that answers with one of them
+/// has run, although a 401 or a 429 would otherwise say that it has not.
+#[derive(Debug, Default)]
+pub(crate) struct ReceivedStatuses(Mutex<BTreeSet<u16>>);
 
 tokio::task_local! {
     /// Set while the application handles a protected request.
-    pub(super) static IS_EXECUTING: ();
+    pub(super) static CURRENT: Arc<ReceivedStatuses>;
+}
+
+impl ReceivedStatuses {
+    /// Those of the protected request whose handler is calling. Tasks that it has spawned are not noticed.
+    pub(crate) fn of_this_task() -> Option<Arc<Self>> {
+        CURRENT.try_with(Arc::clone).ok()
+    }
+
+    pub(crate) fn add(&self, status: u16) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(status);
+    }
+
+    pub(super) fn contains(&self, status: u16) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&status)
+    }
 }
 
 impl Execution {
-    /// Whether the caller is the handler of a protected request. Tasks that it has spawned are not noticed.
-    pub(crate) fn is_in_this_task() -> bool {
-        IS_EXECUTING.try_with(|()| ()).is_ok()
-    }
-
     /// Returns the tenant.
     #[must_use]
     pub fn tenant(&self) -> &str {
@@ -88,7 +101,7 @@ impl Execution {
     /// Returns true if an earlier attempt may have been executed: check for its effect before executing it again.
     #[must_use]
     pub fn possible_duplicate(&self) -> bool {
-        self.grant.possible_duplicate() || self.may_have_run_elsewhere
+        self.grant.possible_duplicate()
     }
 
     /// Returns the checkpoint of an earlier attempt, if there is one.

@@ -30,6 +30,8 @@ struct FirstRequest {
     /// The store does not see the path, and so does not apply its policy.
     hides_path: bool,
     rules_hold: bool,
+    /// The request has lifted a hold that is only the default.
+    is_repeatable: bool,
 }
 
 impl HoldCheck {
@@ -39,7 +41,7 @@ impl HoldCheck {
 
     /// Begins to check an endpoint on which the store has just granted a key.
     pub(super) fn begin(&self, endpoint: &Endpoint, input: &ReserveInput) {
-        let rules_hold = endpoint.rules.on_lapse() == OnLapse::Hold;
+        let rules_hold = endpoint.rules.insists_on_hold();
         let name = &endpoint.name;
         let hides_path =
             sends_digests(&endpoint.rules, endpoint.shared.comparison) && input.compared.path_name() != *name;
@@ -56,6 +58,7 @@ impl HoldCheck {
             path: input.compared.path_name(),
             hides_path,
             rules_hold,
+            is_repeatable: endpoint.rules.on_lapse() == OnLapse::Regrant,
         };
         let (client, warned) = (endpoint.shared.client.clone(), Arc::clone(&self.warned));
         self.tasks.spawn(async move {
@@ -68,12 +71,13 @@ impl HoldCheck {
 
 impl FirstRequest {
     async fn check(&self, client: &Client, warned: &Once) -> Result<(), Error> {
-        let Self { tenant, endpoint, path, hides_path, rules_hold } = self;
-        if client.contract(tenant, endpoint).await?.rules.on_lapse() == OnLapse::Hold {
+        let Self { tenant, endpoint, path, hides_path, rules_hold, is_repeatable } = self;
+        let of_store = client.contract(tenant, endpoint).await?.rules;
+        if of_store.insists_on_hold() || (of_store.on_lapse() == OnLapse::Hold && !is_repeatable) {
             return Ok(());
         }
         let of_path = if path == endpoint { None } else { Some(client.contract(tenant, path).await?) };
-        if let Some(policy) = of_path.filter(|of| of.rules.on_lapse() == OnLapse::Hold).and_then(|of| of.policy) {
+        if let Some(policy) = of_path.filter(|of| of.rules.insists_on_hold()).and_then(|of| of.policy) {
             if *hides_path {
                 warned.call_once(|| {
                     tracing::warn!(

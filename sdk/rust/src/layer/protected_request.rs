@@ -2,13 +2,15 @@
 //! continues and its outcome is recorded even if the caller disconnects.
 
 use std::any::Any;
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt as _;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body;
 use tokio::sync::oneshot;
 use tower_service::Service;
@@ -16,15 +18,17 @@ use tower_service::Service;
 use super::body::{LayerBody, RequestProgress};
 use super::comparison::{NOT_COMPARABLE, ReserveInput};
 use super::completion::ExecutedRequest;
-use super::execution::IS_EXECUTING;
+use super::execution::CURRENT;
 use super::in_flight::RunningExecution;
-use super::receivers::Delivery;
 use super::service::{Endpoint, OVERLOAD_RETRY_MS};
 use super::{Execution, Verdict, cookies, redirect};
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
-use crate::http::{FailMode, Refusal, ResponseHeaders, Rules, Status, Stored, Unavailable, decode_envelope};
+use crate::http::{
+    FailMode, REQUEST_SHA256, Refusal, ResponseHeaders, Rules, Status, Stored, Unavailable, decode_envelope, hex,
+    is_unknown_outcome,
+};
 use crate::keys::IdempotencyKey;
 use crate::proto::v1::KeyState;
 
@@ -33,6 +37,10 @@ pub(super) type CallerResult<R, E> = Result<Result<Response<LayerBody<R>>, E>, B
 
 /// Minimum time before a retry after a failure of the store.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+const HINT: HeaderName = HeaderName::from_static("idempotency-hint");
+/// A limiter's 429 looks like that of a provider after a charge, so only its owner can make it invite a retry.
+const FINAL_429: &str = "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header";
 
 /// The detail for a sealed key. It names no status, since that of a seal was never sent by the service.
 const SEALED: &str = "a request with this key was executed, and an operator sealed the key because its response was \
@@ -48,8 +56,6 @@ const OTHER_BYTES: &str = "the key was used for a message with other bytes. If t
 pub(super) struct ProtectedRequest<S, B: Body> {
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) input: ReserveInput,
-    /// Set for a signed webhook.
-    pub(super) delivery: Option<Box<Delivery>>,
     pub(super) inner: S,
     pub(super) request: Request<LayerBody<B>>,
     pub(super) unavailable: Option<Unavailable>,
@@ -65,11 +71,7 @@ where
 {
     /// Reserves the key, executes the request if it is granted, records the outcome, and answers the caller.
     pub(super) async fn run(mut self, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
-        let requested = self.input.key.key.clone();
-        let reserved = match &self.delivery {
-            Some(delivery) => Box::pin(delivery.reserve(&self.endpoint, &mut self.input)).await,
-            None => self.input.reserve_first(&self.endpoint, self.endpoint.rules.wait(), || None).await,
-        };
+        let reserved = self.input.reserve_first(&self.endpoint, self.endpoint.rules.wait()).await;
         let reserved = match redirect::is_of_another_request(&reserved) {
             false => reserved,
             true => match Box::pin(redirect::recall(&self.endpoint, &self.input)).await {
@@ -86,8 +88,7 @@ where
                     Some(may_run) => may_run,
                     // Nodes before 0.9.0 cannot answer the gate.
                     None if error.code() == codes::OVERLOADED && rules.fail() == FailMode::Open => {
-                        Box::pin(is_unused(&self.endpoint, &self.input.tenant, &requested, self.delivery.as_deref()))
-                            .await
+                        Box::pin(is_unused(&self.endpoint, &self.input.tenant, &self.input.key.key)).await
                     }
                     None => fails_open(&error, rules),
                 };
@@ -98,9 +99,15 @@ where
         if let Outcome::Replay(replay) = &outcome {
             self.endpoint.note_replay(replay);
         }
+        if let Outcome::Replay(replay) = &outcome
+            && let Some((_, first)) = replay.envelope.headers.iter().find(|(name, _)| name == REQUEST_SHA256)
+            && let Some(refusal) = Box::pin(self.compare_rest(first)).await
+        {
+            return self.refuse(&refusal, None, epoch.as_deref(), answer);
+        }
         let is_sealed = matches!(&outcome, Outcome::Replay(replay) if is_seal(replay));
         let refusal = match outcome {
-            Outcome::Granted(grant) => return self.execute(grant, requested, epoch, answer).await,
+            Outcome::Granted(grant) => return self.execute(grant, epoch, answer).await,
             Outcome::Replay(replay) => match replay_response(&self.endpoint, &self.input, replay, epoch.as_deref()) {
                 Ok(response) => {
                     self.endpoint.report(Verdict::Answered(Status::Replayed), None);
@@ -124,6 +131,20 @@ where
             Outcome::Limited { limit, quota, retry_after } => Refusal::limited(limit, quota, millis(retry_after)),
         };
         self.refuse(&refusal, None, epoch.as_deref(), answer);
+    }
+
+    /// Reads a long request to its end, because the store has compared only its beginning. Returns its refusal unless it
+    /// has the `first` request's digest.
+    async fn compare_rest(&mut self, first: &[u8]) -> Option<Refusal> {
+        let mut body = Pin::new(self.request.body_mut());
+        let reading = async {
+            while poll_fn(|context| body.as_mut().poll_frame(context)).await.is_some_and(|frame| frame.is_ok()) {}
+        };
+        let _read_or_late = tokio::time::timeout(self.endpoint.rules.work_limit(), reading).await;
+        match self.passed.sha256() {
+            Some(own) => (hex(&own).as_bytes() != first).then_some(Refusal::KeyReused),
+            None => (!self.passed.is_complete()).then_some(Refusal::RequestUnreadable),
+        }
     }
 
     fn refuse(
@@ -175,6 +196,7 @@ where
             expires_at_unix_ms: None,
             epoch: None,
             unavailable: None,
+            is_outcome_unknown: false,
         };
         let _gone = answer.send(answered.map(|answered| {
             answered.map(|response| {
@@ -189,14 +211,9 @@ where
     async fn execute(
         mut self,
         grant: Grant,
-        requested: IdempotencyKey,
         epoch: Option<String>,
         answer: oneshot::Sender<CallerResult<R, S::Error>>,
     ) {
-        let may_have_run_elsewhere = match &self.delivery {
-            Some(delivery) => Box::pin(delivery.may_have_run_elsewhere(&self.endpoint, &grant)).await,
-            None => false,
-        };
         if answer.is_closed() {
             // Nothing was executed. If the release fails, the lease expires.
             let _lapses = grant.release().await;
@@ -222,28 +239,27 @@ where
             until,
             work_after_stop: left_work,
         });
-        self.request.extensions_mut().insert(Execution {
-            grant: Arc::clone(&grant),
-            requested,
-            may_have_run_elsewhere,
-        });
-        let execution = IS_EXECUTING.scope((), async { self.inner.call(self.request).await });
+        let received = Arc::default();
+        self.request.extensions_mut().insert(Execution { grant: Arc::clone(&grant), received: Arc::clone(&received) });
+        let execution = CURRENT.scope(Arc::clone(&received), async { self.inner.call(self.request).await });
         let execution = AssertUnwindSafe(execution).catch_unwind();
         // Also while the rest of an upload stalls: a retry would run, and the handler could still get that rest.
-        match with_keepalive(&grant, until, execution).await {
+        let result = with_keepalive(&grant, until, execution).await;
+        let Self { endpoint, input: question, unavailable, passed, .. } = self;
+        let executed = ExecutedRequest {
+            endpoint,
+            question,
+            grant,
+            until,
+            epoch,
+            unavailable,
+            progress: passed,
+            received,
+            may_have_executed: false,
+            grace: Duration::ZERO,
+        };
+        match result {
             Ok(Ok(response)) => {
-                let Self { endpoint, input: question, unavailable, passed, .. } = self;
-                let executed = ExecutedRequest {
-                    endpoint,
-                    question,
-                    grant,
-                    until,
-                    epoch,
-                    unavailable,
-                    progress: passed,
-                    may_have_executed: false,
-                    grace: Duration::ZERO,
-                };
                 if let Some((executed, late)) = executed.finish(response, answer).await {
                     // The caller already has its answer. If the late response reports another late one, that is
                     // ignored.
@@ -251,15 +267,8 @@ where
                     let _later = executed.finish(late, no_caller).await;
                 }
             }
-            // After an error or a panic, work that was begun may continue: the lease expires, and the policy decides.
-            Ok(Err(failed)) => {
-                self.endpoint.report(Verdict::Died, None);
-                let _gone = answer.send(Ok(Err(failed)));
-            }
-            Err(panic) => {
-                self.endpoint.report(Verdict::Died, None);
-                let _gone = answer.send(Err(panic));
-            }
+            Ok(Err(failed)) => Box::pin(executed.fail(Ok(Err(failed)), answer)).await,
+            Err(panic) => Box::pin(executed.fail(Err(panic), answer)).await,
         }
     }
 }
@@ -277,6 +286,7 @@ pub(super) fn replay_response<R: Body>(
     epoch: Option<&str>,
 ) -> Result<Response<LayerBody<R>>, Refusal> {
     let cookies = cookies::replayed(endpoint, question, &replay.envelope);
+    let is_outcome_unknown = is_unknown_outcome(&replay.envelope);
     let (stored, unavailable) = match decode_envelope(replay.envelope) {
         Some(Stored::Whole(stored)) => (*stored, None),
         // A sender needs only the status, and would repeat a refused delivery for days.
@@ -311,8 +321,12 @@ pub(super) fn replay_response<R: Body>(
         expires_at_unix_ms: Some(replay.expires_at_unix_ms),
         epoch,
         unavailable,
+        is_outcome_unknown,
     };
     mark.write(response.headers_mut());
+    if stored.status == StatusCode::TOO_MANY_REQUESTS && !is_outcome_unknown {
+        response.headers_mut().insert(HINT, HeaderValue::from_static(FINAL_429));
+    }
     response.extensions_mut().insert(Verdict::Answered(Status::Replayed));
     Ok(response)
 }
@@ -324,17 +338,13 @@ fn trailer_header(trailers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// An overloaded store may refuse a replay too, so a request fails open only if the store shows its key as unused.
-async fn is_unused(endpoint: &Endpoint, tenant: &str, key: &IdempotencyKey, delivery: Option<&Delivery>) -> bool {
+async fn is_unused(endpoint: &Endpoint, tenant: &str, key: &IdempotencyKey) -> bool {
     let Ok(record) = endpoint.shared.client.lookup_for(tenant, key.as_str(), true).await else { return false };
-    let is_free = record.is_none_or(|record| matches!(record.state(), KeyState::Absent | KeyState::Released));
-    match delivery {
-        Some(delivery) => is_free && !delivery.may_have_second_receiver(endpoint, tenant).await,
-        None => is_free,
-    }
+    record.is_none_or(|record| matches!(record.state(), KeyState::Absent | KeyState::Released))
 }
 
 /// Returns whether this error is an outage during which a request is executed.
-pub(super) fn fails_open(error: &Error, rules: &Rules) -> bool {
+fn fails_open(error: &Error, rules: &Rules) -> bool {
     // If the store rejects the call, it is not unavailable. Failing open would execute every retry, because all of them
     // are rejected.
     let is_outage = error.may_be_outage() && matches!(refusal_of(error), Refusal::StoreUnavailable { .. });
@@ -348,6 +358,9 @@ pub(super) fn refusal_of(error: &Error) -> Refusal {
     let code = error.code();
     if code == "key-invalid" {
         return Refusal::KeyInvalid { detail: error.message().to_owned() };
+    }
+    if code == codes::OTHER_CALLER {
+        return Refusal::OtherCaller;
     }
     if code == NOT_COMPARABLE {
         return Refusal::NotComparable;

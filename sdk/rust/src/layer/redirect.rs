@@ -11,8 +11,8 @@ use http::response::Parts;
 
 use super::comparison::{NOT_COMPARABLE, ReserveInput};
 use super::service::Endpoint;
-use crate::client::{Error, Outcome, Replay, ReserveResponse};
-use crate::http::{KeyHeader, Response, encode_response};
+use crate::client::{Error, Outcome, Replay, ReserveResponse, codes};
+use crate::http::{Response, encode_response};
 use crate::proto::v1::KeyState;
 
 /// Stores a response without its content, if it is such a redirect. If that fails, a retry is refused.
@@ -37,7 +37,7 @@ pub(super) async fn remember(endpoint: &Arc<Endpoint>, input: &ReserveInput, hea
 pub(super) fn is_of_another_request(reserved: &Result<ReserveResponse, Error>) -> bool {
     match reserved {
         Ok(response) => matches!(response.outcome, Outcome::Mismatch),
-        Err(error) => error.code() == NOT_COMPARABLE,
+        Err(error) => matches!(error.code(), NOT_COMPARABLE | codes::OTHER_CALLER),
     }
 }
 
@@ -69,7 +69,5 @@ fn is_redirect(status: u16) -> bool {
 
 /// The same request under the key of its redirect.
 fn of_redirect(input: &ReserveInput) -> ReserveInput {
-    let key = input.key.key.child(&format!("redirect {}", input.compared.path()));
-    let key = KeyHeader { key, line: input.key.line.clone() };
-    ReserveInput { tenant: input.tenant.clone(), key, compared: input.compared.clone(), _taken: None }
+    input.under_internal_key(input.key.key.child(&format!("redirect {}", input.compared.path())))
 }

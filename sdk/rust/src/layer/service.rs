@@ -16,19 +16,23 @@ use super::body::{BodyObserver, LayerBody, RequestProgress};
 use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
 use super::memory_budget::{EvictionSignal, MemoryShare};
 use super::protected_request::ProtectedRequest;
-use super::receivers::Delivery;
 use super::traffic::CountedRequest;
 use super::{Execution, RulesSource, Shared, Verdict, buffering, shadow};
 use crate::client::Error;
 use crate::client::clock::wall_unix_ms;
 use crate::http::{
-    Admission, FailMode, KeyHeader, ProblemContext, Refusal, RequestHead, Rules, Stage, Unavailable, admit,
-    admit_with_body, grpc, single_header,
+    Admission, FailMode, KeyHeader, ProblemContext, ProblemResponse, Refusal, RequestHead, Rules, Stage, Unavailable,
+    admit, admit_with_body, grpc, single_header,
 };
 use crate::trace::{self, TraceContext};
 
 /// When to retry a request that this process had no capacity for, in milliseconds.
 pub(super) const OVERLOAD_RETRY_MS: u64 = 1_000;
+
+/// Two services that get the same event under one default name would share its key, and only one would run it.
+pub(super) const UNNAMED_RECEIVER: &str = "a signed webhook needs the name of its endpoint: set one that no other receiver \
+    of the tenant has. A receiver that is in use keeps its present name, such as POST /hooks/stripe, so that earlier \
+    events stay known";
 
 /// A body that the layer can pass on.
 pub(super) trait ForwardableBody: Body<Data: Buf, Error: Send + 'static> + Send + 'static {}
@@ -99,6 +103,22 @@ impl Endpoint {
         }
     }
 
+    /// Encodes a refusal in the protocol of the request.
+    pub(super) fn problem(
+        &self,
+        refusal: &Refusal,
+        detail: &str,
+        is_sealed: bool,
+        epoch: Option<&str>,
+    ) -> ProblemResponse {
+        let about = ProblemContext { rules: &self.rules, epoch, pages: &self.shared.pages };
+        if self.is_grpc {
+            refusal.grpc_response_with(&about, detail)
+        } else {
+            refusal.http_response_with(&about, detail, is_sealed)
+        }
+    }
+
     /// Builds the response to a refused request.
     pub(super) fn refusal_response<R: Body>(
         &self,
@@ -107,12 +127,7 @@ impl Endpoint {
         is_sealed: bool,
         epoch: Option<&str>,
     ) -> Response<LayerBody<R>> {
-        let about = ProblemContext { rules: &self.rules, epoch, pages: &self.shared.pages };
-        let answer = if self.is_grpc {
-            refusal.grpc_response_with(&about, detail)
-        } else {
-            refusal.http_response_with(&about, detail, is_sealed)
-        };
+        let answer = self.problem(refusal, detail, is_sealed, epoch);
         let mut response = Response::new(LayerBody::buffered(answer.body, None));
         *response.status_mut() = answer.status;
         *response.headers_mut() = answer.headers;
@@ -206,7 +221,7 @@ where
     endpoint.shared.warnings.check_key_source(&endpoint.name, &admission);
     match admission {
         Admission::Pass => {
-            endpoint.shared.warnings.check_method(&endpoint.name, &arrived, &endpoint.rules);
+            endpoint.shared.warnings.check_stage(&endpoint.name, &arrived, &endpoint.rules);
             let counts = method_is_protected && endpoint.rules.stage() != Stage::Off;
             if counts {
                 endpoint.report(Verdict::NoKey, None);
@@ -258,18 +273,21 @@ where
     let Some(tenant) = endpoint.tenant.clone() else {
         return Ok(endpoint.refuse(&Refusal::TenantMissing));
     };
-    let delivery = Delivery::of(&endpoint, &sent.key, &parts).map(Box::new);
+    if endpoint.rules.key_source().as_webhook().is_some() && !endpoint.shared.has_named_endpoints {
+        return Ok(endpoint.refuse(&Refusal::StoreRefused { detail: UNNAMED_RECEIVER.to_owned() }));
+    }
     let key = match endpoint.scoped(sent, &parts) {
         Ok(key) => key,
         Err(refusal) => return Ok(endpoint.refuse(&refusal)),
     };
     // An enclosing layer holds this key, so a Reserve would wait for the request itself.
-    if parts.extensions.get::<Execution>().is_some_and(|outer| outer.tenant() == tenant && outer.requested == key.key) {
+    if parts
+        .extensions
+        .get::<Execution>()
+        .is_some_and(|outer| outer.tenant() == tenant && outer.key() == key.key.as_str())
+    {
         let (body, _memory) = body.passed_on();
         return pass_through(&mut inner, parts, body).await;
-    }
-    if endpoint.shared.has_one_tenant && !key.key.is_scoped() {
-        endpoint.shared.warnings.check_credentials(&endpoint.name, &parts.headers, &endpoint.rules);
     }
     let trace = trace_context(&parts);
     let prepared = match body {
@@ -281,16 +299,10 @@ where
     };
     let PreparedRequest { body, compared, memory: taken, unavailable, passed } = prepared;
     let request = Request::from_parts(parts, body);
-    let question = ReserveInput { tenant, key, compared, _taken: Some(taken) };
-    let job = ProtectedRequest {
-        endpoint: Arc::clone(&endpoint),
-        input: question,
-        delivery,
-        inner,
-        request,
-        unavailable,
-        passed,
-    };
+    let mut question = ReserveInput::new(tenant, key, compared, &endpoint.rules);
+    question._taken = Some(taken);
+    let job =
+        ProtectedRequest { endpoint: Arc::clone(&endpoint), input: question, inner, request, unavailable, passed };
     let (answer, answered) = oneshot::channel();
     if !endpoint.shared.tasks.spawn(trace::scope(trace, job.run(answer))) {
         return Ok(endpoint.refuse(&Refusal::GatewayOverloaded { retry_after_ms: OVERLOAD_RETRY_MS }));
@@ -351,7 +363,8 @@ where
         held.map_err(|_| Refusal::RequestTimeout { limit_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX) })?;
     let held = held.filter(|_| taken.protect()).unwrap_or(buffering::BufferedRequest::OverBudget);
     let passed = Arc::new(RequestProgress::default());
-    let watch = BodyObserver::Request(Arc::clone(&passed));
+    let is_longer = matches!(held, buffering::BufferedRequest::Longer { .. });
+    let watch = BodyObserver::Request(Arc::clone(&passed), is_longer.then(Box::default));
     let (compared, length, body, unavailable) = match held {
         buffering::BufferedRequest::Whole { body, trailers } => {
             (body.clone(), ComparedLength::Whole, LayerBody::buffered(body, trailers).observed_by(watch), None)

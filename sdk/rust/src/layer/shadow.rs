@@ -22,8 +22,7 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Grant, Outcome};
 use crate::http::{
-    Disposition, Grace, KeyHeader, Refusal, Status, TriedBefore, Unavailable, disposition, encode_outcome, grpc,
-    grpc_disposition, hex,
+    Disposition, Ending, Grace, KeyHeader, Refusal, Reply, Status, TriedBefore, Unavailable, encode_outcome, grpc, hex,
 };
 use crate::keys::{IdempotencyKey, OBSERVED_PREFIX};
 use crate::trace;
@@ -84,17 +83,17 @@ fn shadow_disposition<R>(endpoint: &Endpoint, response: &Response<R>) -> ShadowD
         return ShadowDisposition { disposition: *disposition, grace };
     }
     // The status of a call that does not fail at once is not available here; it counts by its HTTP status.
-    let code = if endpoint.is_grpc { grpc::status(response.headers()) } else { None };
-    match code
-        .map_or_else(|| disposition(response.status(), &endpoint.rules), |code| grpc_disposition(code, &endpoint.rules))
-    {
-        Disposition::Released if extensions.get::<TriedBefore>().is_some() => {
-            ShadowDisposition { disposition: Disposition::Lapses, grace }
-        }
-        disposition @ (Disposition::Stored | Disposition::Released | Disposition::Lapses) => {
-            ShadowDisposition { disposition, grace: Duration::ZERO }
-        }
-    }
+    let reply = match endpoint.is_grpc && grpc::status(response.headers()).is_some() {
+        true => Reply::of_call(response.headers(), false),
+        false => Reply::of_response(response.status(), response.headers()),
+    };
+    let (disposition, grace) = match Ending::of(reply, true, &endpoint.rules) {
+        Ending::Stored | Ending::StoredFailure => (Disposition::Stored, Duration::ZERO),
+        Ending::Lapses => (Disposition::Lapses, Duration::ZERO),
+        _ if extensions.get::<TriedBefore>().is_some() => (Disposition::Lapses, grace),
+        Ending::Refused | Ending::Released | Ending::Failed => (Disposition::Released, Duration::ZERO),
+    };
+    ShadowDisposition { disposition, grace }
 }
 
 /// Copies the parts of a request that it is compared by.
@@ -118,8 +117,8 @@ async fn shadow_verdict(
     let first = if endpoint.is_grpc { grpc::first_message(&body).unwrap_or(body.len()) } else { body.len() };
     let length = if cut && !endpoint.is_grpc { ComparedLength::First } else { ComparedLength::Whole };
     let compared = ComparedRequest::new(&parts, body.slice(..first), length);
-    let Some(key) = shadow_key(&key) else { return Verdict::Unseen };
-    let question = ReserveInput { tenant, key, compared, _taken: None };
+    let Some(observed) = shadow_key(&key) else { return Verdict::Unseen };
+    let question = ReserveInput::new(tenant, key, compared, &endpoint.rules).under_internal_key(observed);
     let outcome = match question.reserve(endpoint, Duration::ZERO).await {
         Ok(response) => response.outcome,
         Err(error) => return refused(&refusal_of(&error)),
@@ -169,8 +168,7 @@ async fn follow_grant(grant: &Grant, work_limit: Duration, disposition: Disposit
 
 /// Returns the key that represents an observed one. It contains a digest, so its length is valid, and no client uses it
 /// by chance.
-fn shadow_key(key: &KeyHeader) -> Option<KeyHeader> {
+fn shadow_key(key: &KeyHeader) -> Option<IdempotencyKey> {
     let digest = hex(&Sha256::digest(key.key.as_str()));
-    let shadow = IdempotencyKey::parse(&format!("{OBSERVED_PREFIX}{digest}")).ok()?;
-    Some(KeyHeader { key: shadow, line: key.line.clone() })
+    IdempotencyKey::parse(&format!("{OBSERVED_PREFIX}{digest}")).ok()
 }

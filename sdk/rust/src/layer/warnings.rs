@@ -7,18 +7,11 @@ use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, SET_COOKIE, X_FRAME_OP
 
 use crate::http::{Admission, RequestHead, Rules, Stage};
 
-/// Request headers that usually identify a caller.
-pub(super) const CREDENTIALS: [&str; 4] = ["authorization", "cookie", "x-api-key", "api-key"];
-
 /// The warnings that a layer has logged.
 pub(super) struct Warnings {
-    unscoped_credentials: Once,
-    assumed_receiver: Once,
-    other_receiver: Once,
     unstored_headers: [Once; 3],
     withheld_cookies: Once,
     unreadable_body: Once,
-    unprotected_method: Once,
     unprotected_endpoint: Once,
     hidden_path: Once,
 }
@@ -26,57 +19,24 @@ pub(super) struct Warnings {
 impl Warnings {
     pub(super) const fn new() -> Self {
         Self {
-            unscoped_credentials: Once::new(),
-            assumed_receiver: Once::new(),
-            other_receiver: Once::new(),
             unstored_headers: [const { Once::new() }; 3],
             withheld_cookies: Once::new(),
             unreadable_body: Once::new(),
-            unprotected_method: Once::new(),
             unprotected_endpoint: Once::new(),
             hidden_path: Once::new(),
         }
     }
 
-    /// Checks a request whose key all callers share.
-    pub(super) fn check_credentials(&self, endpoint: &str, headers: &HeaderMap, rules: &Rules) {
-        if self.unscoped_credentials.is_completed() {
-            return;
-        }
-        let is_ignored = |name: &&str| headers.contains_key(*name) && !rules.compares_header(name);
-        let Some(header) = CREDENTIALS.into_iter().find(is_ignored) else { return };
-        self.unscoped_credentials.call_once(|| {
-            tracing::warn!(
-                endpoint,
-                header,
-                "requests have credentials, but their keys have no scope: a caller who sends another's key and \
-                 request gets that response; set scope_header, or scope_of in a tower layer. A new scope changes the \
-                 keys, so the retry of an earlier request runs again, without a flag: follow \
-                 docs/guides/keys.md#change-the-identity-of-keys"
-            );
-        });
-    }
-
     /// Checks a write that passes. A caller that sends a key believes that it may retry.
-    pub(super) fn check_method(&self, endpoint: &str, head: &RequestHead<'_>, rules: &Rules) {
+    pub(super) fn check_stage(&self, endpoint: &str, head: &RequestHead<'_>, rules: &Rules) {
         let has_key =
             || rules.key_source().header_name(rules.profile()).is_some_and(|name| head.headers.contains_key(name));
-        if head.method_is_protected && rules.stage() == Stage::Off && has_key() {
+        if rules.stage() == Stage::Off && has_key() {
             self.unprotected_endpoint.call_once(|| {
                 tracing::warn!(
                     endpoint,
                     "a write has a key, but its stage is off, so a retry runs again, without a flag: check whether it is \
                      another spelling of a protected path, such as one with a slash at its end"
-                );
-            });
-        }
-        if !head.method_is_protected && rules.stage() != Stage::Off && has_key() {
-            self.unprotected_method.call_once(|| {
-                tracing::warn!(
-                    endpoint,
-                    method = head.method.as_str(),
-                    "a request has a key, but its method is not protected, so a retry runs again, without a flag: add \
-                     the method to protect, or to methods in a tower layer"
                 );
             });
         }
@@ -132,31 +92,6 @@ impl Warnings {
             tracing::warn!(
                 endpoint,
                 "a replay lacks its cookies, because the retry has other credentials and its key has no scope"
-            );
-        });
-    }
-
-    /// Reports a delivery that is flagged because another receiver may have run its event.
-    pub(super) fn other_receiver(&self, endpoint: &str) {
-        self.other_receiver.call_once(|| {
-            tracing::warn!(
-                endpoint,
-                "an event may have run at another address with other secrets, so it runs as a possible duplicate: \
-                 give each of two receivers its own endpoint name, or keep the old secret of one that has moved. A new \
-                 name changes the keys, so an earlier event that is delivered again runs again, without a flag: follow \
-                 docs/guides/keys.md#change-the-identity-of-keys"
-            );
-        });
-    }
-
-    /// Reports a delivery that shares either the address or a secret with the owner of its key.
-    pub(super) fn assumed_receiver(&self, endpoint: &str) {
-        self.assumed_receiver.call_once(|| {
-            tracing::warn!(
-                endpoint,
-                "an event came again with another address or other secrets, and counts as a duplicate: if these are \
-                 two receivers, give each its own endpoint name. A new name changes the keys, so an earlier event that \
-                 is delivered again runs again, without a flag: follow docs/guides/keys.md#change-the-identity-of-keys"
             );
         });
     }

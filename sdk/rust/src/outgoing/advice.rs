@@ -24,7 +24,12 @@ pub(super) fn retry_delay(status: StatusCode, headers: &HeaderMap, now_unix_ms: 
 
 /// Whether the response leaves open if its request was executed.
 pub(super) fn is_open(status: StatusCode, headers: &HeaderMap) -> bool {
-    status.is_server_error() && !is_stored(headers)
+    // `outcome-unknown` has this header, and no status of its own.
+    let is_held = status == StatusCode::CONFLICT && headers.contains_key("stripe-should-retry");
+    let is_in_progress = matches!(status.as_u16(), 409 | 423) && headers.contains_key(RETRY_AFTER);
+    // A stored failure is no answer either: under a new key its work could happen twice.
+    let is_failure = status.is_server_error() || status == StatusCode::REQUEST_TIMEOUT;
+    is_in_progress || is_failure || headers.contains_key("idempotency-outcome") || is_held
 }
 
 /// Every resend gets the same response.

@@ -1,70 +1,90 @@
-//! Notices a retry loop above the outgoing client. Each of its tries gets another random key, so the service executes
-//! them all. It only warns: an equal request may also be a second order.
+//! Gives the key of a call without a final answer to the next equal request. A retry library above the outgoing client
+//! calls it anew for each try, and with a new key for each, the service would execute them all.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{Mutex, Once};
+use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 
-use super::lock;
+use super::{KEY, advice, lock};
+use crate::client::clock::Moment;
+use crate::http::Caller;
 
-/// Requests that are remembered.
-const MAX_REQUESTS: usize = 256;
+/// Calls that are remembered.
+const MAX_CALLS: usize = 256;
+/// An equal request that comes later than this is a new order, which must not get the response of the old one.
+const MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The digests of the last requests that got a random key and no final answer.
+/// The last calls that got a random key and no final answer, the newest first.
 pub(super) struct Unanswered {
     hasher: RandomState,
-    digests: Mutex<VecDeque<u64>>,
-    warning: Once,
+    calls: Mutex<VecDeque<UnansweredCall>>,
 }
 
-/// A call with a random key. Unless it gets a final answer, its request is remembered when this is dropped.
+struct UnansweredCall {
+    digest: u64,
+    key: HeaderValue,
+    /// When the first call with this key ended.
+    since: Moment,
+}
+
+/// A call with a random key. Unless it gets a final answer, it is remembered when this is dropped.
 pub(super) struct PendingCall<'a> {
     unanswered: &'a Unanswered,
     request: &'a Request<Bytes>,
+    /// Set if the key was taken over.
+    since: Option<Moment>,
     is_open: bool,
 }
 
 impl Unanswered {
     pub(super) fn new() -> Self {
-        Self { hasher: RandomState::new(), digests: Mutex::default(), warning: Once::new() }
+        Self { hasher: RandomState::new(), calls: Mutex::default() }
     }
 
-    pub(super) fn begin<'a>(&'a self, request: &'a Request<Bytes>) -> PendingCall<'a> {
-        let is_watching = !self.warning.is_completed() && !lock(&self.digests).is_empty();
-        let digest = is_watching.then(|| self.digest(request));
-        if digest.is_some_and(|digest| lock(&self.digests).contains(&digest)) {
-            self.warning.call_once(|| {
-                tracing::warn!(
-                    host = request.uri().host(),
-                    "a request that had no answer is sent again with a new key, and may be executed twice: if this is \
-                     a retry, make the key above the retry loop, with new_key"
-                );
-            });
-        }
-        PendingCall { unanswered: self, request, is_open: true }
+    /// Returns the key of an equal request, once: two equal requests at a time are two orders.
+    pub(super) fn take_key(&self, request: &Request<Bytes>) -> Option<(HeaderValue, Moment)> {
+        let mut calls = lock(&self.calls);
+        let now = Moment::now();
+        calls.retain(|call| now.since(call.since) < MAX_AGE);
+        let digest = (!calls.is_empty()).then(|| self.digest(request))?;
+        let place = calls.iter().position(|call| call.digest == digest)?;
+        calls.remove(place).map(|call| (call.key, call.since))
     }
 
+    pub(super) fn begin<'a>(&'a self, request: &'a Request<Bytes>, since: Option<Moment>) -> PendingCall<'a> {
+        PendingCall { unanswered: self, request, since, is_open: true }
+    }
+
+    /// Covers the credentials, or one user's request would take over the key of another's.
     fn digest(&self, request: &Request<Bytes>) -> u64 {
-        self.hasher.hash_one((request.method(), request.uri(), request.body()))
+        let caller = Caller::of_request("", request.uri(), request.headers());
+        self.hasher.hash_one((request.method(), request.uri(), request.body(), caller.digest))
     }
 }
 
 impl PendingCall<'_> {
-    pub(super) fn end(mut self, is_open: bool) {
-        self.is_open = is_open;
+    pub(super) fn end(mut self, status: StatusCode, headers: &HeaderMap) {
+        // A refusal in front of the service says nothing about an earlier call.
+        let is_refused = matches!(status.as_u16(), 401 | 403 | 407 | 429);
+        self.is_open = advice::is_open(status, headers) || (is_refused && self.since.is_some());
     }
 }
 
 impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        if self.is_open {
-            let digest = self.unanswered.digest(self.request);
-            let mut digests = lock(&self.unanswered.digests);
-            digests.truncate(MAX_REQUESTS - 1);
-            digests.push_front(digest);
+        if let Some(key) = self.request.headers().get(KEY).filter(|_| self.is_open) {
+            let call = UnansweredCall {
+                digest: self.unanswered.digest(self.request),
+                key: key.clone(),
+                since: self.since.unwrap_or_else(Moment::now),
+            };
+            let mut calls = lock(&self.unanswered.calls);
+            calls.truncate(MAX_CALLS - 1);
+            calls.push_front(call);
         }
     }
 }

@@ -83,7 +83,7 @@ impl Client {
         input: &(impl Serialize + ?Sized),
     ) -> Result<SagaOutcome, Error> {
         let input = encode_input(input).map_err(Error::invalid_input)?;
-        let reserve = reserve.or_job(input.get());
+        let reserve = reserve.or_job(input.get()).repeatable();
         let outcome = self.reserve(reserve.clone()).await?;
         let Outcome::Granted(grant) = outcome else { return Ok(SagaOutcome::NotGranted(outcome)) };
         let Finished { response, is_late } = run_and_finish(saga, grant, Ok(input)).await?;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use holdfast_client::client::{
-    Builder, Certainty, Checkpoint, Claim, ClaimOutcome, Client, Envelope, Grant, GrantExpired, Held, KeyState, OnDrop,
-    Outcome, Recorded, Reserve, Transport, codes,
+    Builder, Certainty, Checkpoint, Claim, ClaimOutcome, Client, Envelope, Grant, GrantExpired, KeyState, OnDrop,
+    Outcome, Recorded, Reserve, Transport, UpdateOutcome, codes,
 };
 use holdfast_client::proto::v1::session_call::Call;
 use tokio::task::JoinSet;
@@ -47,10 +47,10 @@ async fn a_key_is_granted_completed_and_replayed() -> anyhow::Result<()> {
         ensure!(grant.remaining() > Duration::from_secs(5) && grant.remaining() <= Duration::from_secs(10));
         grant.start()?;
         ensure!(grant.remaining() > Duration::from_secs(25), "started, the lease counts");
-        ensure!(grant.extend(Duration::from_secs(60)).await? == Held::Done);
+        ensure!(grant.extend(Duration::from_secs(60)).await? == UpdateOutcome::Done);
         ensure!(grant.remaining() > Duration::from_secs(55));
         let stale = grant.checkpoint(Checkpoint { name: "charged".to_owned(), data: "id".into() }).await?;
-        ensure!(stale == Held::Stale(KeyState::Released));
+        ensure!(stale == UpdateOutcome::Stale(KeyState::Released));
         let response = Envelope::new(201, "done").header("content-type", "text/plain");
         ensure!(grant.complete(response.clone()).await?.recorded == Recorded::Answer);
         match client.reserve(reserve_call("k")).await? {
@@ -383,7 +383,7 @@ async fn a_dropped_grant_follows_on_drop() -> anyhow::Result<()> {
             client.settle().await;
             ensure!(region.releases() == releases, "{transport:?} {on_drop:?} started {started}");
             let released = granted(&client, "done").await?;
-            ensure!(released.release().await? == Held::Done);
+            ensure!(released.release().await? == UpdateOutcome::Done);
             drop(released);
             client.settle().await;
             ensure!(region.releases() == releases + 1, "{transport:?}: it is released once");

@@ -15,7 +15,6 @@ mod moves;
 mod overload;
 mod printing;
 mod queries;
-mod renamed;
 mod saga;
 mod silence;
 mod tls;

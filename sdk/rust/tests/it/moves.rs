@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::{join_all, try_join_all};
-use holdfast_client::client::{Builder, Certainty, Checkpoint, Claim, Envelope, Held, Transport};
+use holdfast_client::client::{Builder, Certainty, Checkpoint, Claim, Envelope, Transport, UpdateOutcome};
 use holdfast_client::proto::v1::session_call::Call;
 use tokio::time::timeout;
 
@@ -129,7 +129,7 @@ async fn a_lost_send_is_withdrawn_only_after_its_grant_was_released() -> anyhow:
     let client = patient(&nodes, Transport::Unary).connect().await?;
     region.next_faults([Fault::ResetsConnection, Fault::None, Fault::ResetsConnection]);
     let _running = granted(&client, "running").await?;
-    assert_eq!(granted(&client, "released").await?.release().await?, Held::Done);
+    assert_eq!(granted(&client, "released").await?.release().await?, UpdateOutcome::Done);
     let is_checked =
         |key| region.received().iter().any(|each| matches!(&each.call, Call::Lookup(call) if call.key == key));
     until(|| is_checked("released")).await?;

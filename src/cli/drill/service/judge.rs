@@ -6,11 +6,10 @@
 use std::fmt;
 
 use holdfast_client::http::{Refusal, SERVICE_CODES};
-use http::{Method, StatusCode, header};
+use http::{StatusCode, header};
 
 use super::report::{Diagnosis, NotPassed};
 use super::wire::Response;
-use crate::rules::policy::coverage::is_protected_by_default;
 
 const STATUSES: [&str; 6] = ["executed", "replayed", "released", "unknown", "unrecorded", "unprotected"];
 
@@ -32,13 +31,13 @@ const COPIED: Diagnosis = Diagnosis::new(
      store, or another cluster, tenant or scope",
     "let caches pass POST and PATCH. Give all instances the same nodes, tenant and scope, and none --embedded",
 );
-const METHOD: Diagnosis = Diagnosis::new(
-    "this method is not protected: by default only POST and PATCH are, whatever a policy lists",
-    "add it to `protect` of the gateway, or to `methods` of the middleware",
-);
 const BYPASSED: Diagnosis = Diagnosis::new(
     "a proxy drops the header Idempotency-Key, the stage is `off` or `observe`, or no gateway or middleware is on this path",
     "let proxies pass all Idempotency-* headers in both directions, and check the address, the route and its stage",
+);
+const OTHER_CALLER: Diagnosis = Diagnosis::new(
+    "the retry has another host name than the first request, or a proxy adds a header that differs each time",
+    "give callers a scope, or set shared_keys if all callers are one: see docs/guides/scopes.md",
 );
 const KEY_DROPPED: Diagnosis = Diagnosis::new(
     "a proxy drops the header Idempotency-Key, or the service takes the key from another place",
@@ -123,15 +122,14 @@ impl fmt::Display for Response {
 }
 
 /// Passes if the first request of a key has succeeded, and its response is stored.
-pub(super) fn first(method: &Method, response: &Response) -> Result<(), NotPassed> {
+pub(super) fn first(response: &Response) -> Result<(), NotPassed> {
     let is_success = response.status.is_success();
     // A form answers with a redirect to its result.
     let is_result = is_success || matches!(response.status, StatusCode::FOUND | StatusCode::SEE_OTHER);
     Err(match response.verdict() {
         "executed" if is_result => return Ok(()),
         "" if is_success => {
-            let diagnosis = if is_protected_by_default(method.as_str()) { BYPASSED } else { METHOD };
-            diagnosis.after(format!("{response}: the request has run unprotected, and so would each retry"))
+            BYPASSED.after(format!("{response}: the request has run unprotected, and so would each retry"))
         }
         "key-missing" => KEY_DROPPED.after(format!("{response}, although the request has a key")),
         "released" | "unknown" if is_result => NOT_STORED.after(response.to_string()),
@@ -155,6 +153,7 @@ pub(super) fn not_executed(retry: &Response, diagnosis: Diagnosis) -> Result<(),
         "outcome-unknown" => diagnosis.after(format!("the retry got {retry}: the key is held until you resolve it")),
         "key-missing" => KEY_DROPPED.after(format!("the retry got {retry}")),
         "key-reused" => UNSTABLE_FINGERPRINT.after(format!("the retry got {retry}")),
+        "other-caller" => OTHER_CALLER.after(format!("the retry got {retry}")),
         _ => retry.proves_nothing(),
     })
 }
@@ -193,11 +192,11 @@ pub(super) fn one_run(responses: &[Response]) -> Result<(), NotPassed> {
 }
 
 /// Passes if one of several concurrent requests was executed, and all others got its response or were told to wait.
-pub(super) fn concurrent(method: &Method, responses: &[Response], is_filtered: bool) -> Result<(), NotPassed> {
+pub(super) fn concurrent(responses: &[Response], is_filtered: bool) -> Result<(), NotPassed> {
     one_run(responses)?;
     let (runs, mut others): (Vec<_>, Vec<_>) = responses.iter().partition(|response| response.has_run());
     let executed = runs.first().copied().or(responses.first()).expect("the step has sent requests");
-    first(method, executed)?;
+    first(executed)?;
     others.retain(|other| other.verdict() != "in-progress");
     // A failed attempt frees its key for the next one, which is no fault of the protection.
     match others.iter().find(|other| matches!(other.verdict(), "released" | "unknown")) {
@@ -254,8 +253,7 @@ mod tests {
             ("500 released, 201 executed", "Unavailable"),
             ("201 executed, 429", "Unavailable"),
         ] {
-            let result =
-                format!("{:?}", concurrent(&Method::POST, &Vec::from_iter(responses.split(", ").map(response)), false));
+            let result = format!("{:?}", concurrent(&Vec::from_iter(responses.split(", ").map(response)), false));
             assert!(result.contains(expected), "{responses}: {result}");
         }
     }

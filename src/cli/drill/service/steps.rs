@@ -93,7 +93,7 @@ impl<'a> Trial<'a> {
     async fn send_twice(&self) -> Result<Repeated, NotPassed> {
         let request = self.new_request()?;
         let first = self.send(&request).await?;
-        judge::first(&request.method, &first)?;
+        judge::first(&first)?;
         Ok(Repeated { retry: self.retry(&request).await?, request, first })
     }
 
@@ -110,7 +110,7 @@ impl<'a> Trial<'a> {
         let connections = try_join_all((0..AT_ONCE).map(|_| request.origin.connect(&self.tls))).await?;
         let responses = join_all(connections.into_iter().map(|connection| connection.send(&request))).await;
         let responses = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
-        judge::concurrent(&request.method, &responses, self.is_filtered())?;
+        judge::concurrent(&responses, self.is_filtered())?;
         *work = responses
             .iter()
             .filter(|response| response.verdict() == "executed")
@@ -143,7 +143,7 @@ impl<'a> Trial<'a> {
                 let (probe, response) = (probe.await?, response?);
                 judge::one_run(&[probe, response.clone()])?;
                 if response.verdict() != "key-reused" {
-                    judge::first(&request.method, &response)?;
+                    judge::first(&response)?;
                 }
                 return Err(TOO_QUICK);
             }
@@ -212,7 +212,7 @@ impl<'a> Trial<'a> {
 
     async fn no_auth(&self, earlier: &Repeated) -> StepResult {
         const UNSCOPED: Diagnosis = Diagnosis::new(
-            "Holdfast answers before the service has authenticated the caller, and all callers share their keys",
+            "Holdfast answers before the service has authenticated the caller, and shared_keys is set or the scope is not the caller's",
             "authenticate in front of the gateway or the middleware, and give each caller a scope: see docs/guides/scopes.md",
         );
         const NO_CREDENTIALS: NotPassed = NotPassed::Skipped("not shown: no header has a usual name for credentials");

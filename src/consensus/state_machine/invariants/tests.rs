@@ -41,7 +41,7 @@ fn after_a_lapse(directory: &TempDir) -> (StateMachine, KeyOperation) {
     let open = EpochCommand::Open { epoch: Epoch::FIRST, incarnation: 0 };
     machine.state.home_mut(&eu().home()).apply(&eu().home(), &eu(), open, &mut machine.unwritten.batch);
     let reserve = Reserve {
-        fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into() },
+        fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into(), owner: None },
         endpoint: EndpointName::parse("pay").unwrap(),
         terms: GrantTerms { policy_revision: 0, lease_ms: 50, on_lapse: OnLapse::Regrant, retention_ms: 1_000 },
         nonce: None,

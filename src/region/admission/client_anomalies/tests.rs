@@ -11,7 +11,7 @@ use crate::region::calls::{ClientGrant, ReserveOutcome};
 use crate::rules::reservation::reply::Limit;
 
 fn request(number: u64) -> Fingerprint {
-    Fingerprint { version: 1, selection: 1, digest: number.to_be_bytes().into() }
+    Fingerprint { version: 1, selection: 1, digest: number.to_be_bytes().into(), owner: None }
 }
 
 fn at(millis: u64) -> Monotonic {
@@ -82,6 +82,7 @@ fn outcomes_say_what_was_seen() {
             token: String::new(),
             fencing,
             start_within_ms: 1,
+            holds: false,
             finish_within_ms: 1,
             lease_ms: 1,
             attempt,

@@ -135,7 +135,7 @@ pub(in crate::rules::multi_region) fn replicated(
         number: 1,
         endpoint: EndpointName::parse("pay").unwrap(),
         terms: GrantTerms { policy_revision: 0, lease_ms: 500, on_lapse: OnLapse::Regrant, retention_ms: 1_000 },
-        fingerprint: Fingerprint { version: 0, selection: 0, digest: [7].into() },
+        fingerprint: Fingerprint { version: 0, selection: 0, digest: [7].into(), owner: None },
         nonce: None,
         flagged: Some(false),
         phase,

@@ -54,7 +54,6 @@ const PLANTED: &[(Code, &str, &str)] = &[
         "[policy.b]\nendpoints = [\"GET /v1/{name}\"]\nseverity = \"high\"",
     ),
     (Code::FileWithoutPolicy, HIGH, NEXT_FILE),
-    (Code::MethodNotProtected, HIGH, "[policy.b]\nendpoints = [\"PUT /v1/{id}\"]\nseverity = \"high\""),
 ];
 
 #[test]

@@ -301,7 +301,8 @@ fn an_envelope_is_kept_byte_for_byte() {
 #[test]
 fn a_token_is_short_visible_text() {
     let with = |token: &str| {
-        refusal(release(v1::ReleaseRequest { tenant: "a".to_owned(), key: "k".to_owned(), token: token.to_owned() }))
+        let (tenant, key) = ("a".to_owned(), "k".to_owned());
+        refusal(release(v1::ReleaseRequest { tenant, key, token: token.to_owned(), ..Default::default() }, 1))
     };
     let invalid = Some((Code::TokenInvalid, "token"));
     assert_eq!(with(&text(limits::MAX_TOKEN_BYTES)), None);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_client::proto::v1;
 
 use super::super::error::{ApiError, Code};
-use crate::base::ids::{EndpointName, Fingerprint, IdError, IdempotencyKey, Nonce, RecordKey, TenantId};
+use crate::base::ids::{CallerDigest, EndpointName, Fingerprint, IdError, IdempotencyKey, Nonce, RecordKey, TenantId};
 use crate::base::limits;
 use crate::region::calls::Envelope;
 use crate::rules::reservation::record::Checkpoint;
@@ -68,6 +68,13 @@ pub(super) fn nonce(bytes: &[u8]) -> Result<Option<Nonce>, ApiError> {
     Nonce::parse(bytes).map(Some).map_err(id_error(Code::NonceInvalid, "nonce"))
 }
 
+/// Parses the digest of a request's caller. `None` if it is empty.
+pub(super) fn caller(bytes: &[u8]) -> Result<Option<CallerDigest>, ApiError> {
+    let wrong =
+        |_| invalid(Code::InputInvalid, "caller", format!("caller has {} bytes: send 16, or none", bytes.len()));
+    (!bytes.is_empty()).then(|| bytes.try_into().map(CallerDigest).map_err(wrong)).transpose()
+}
+
 /// Parses a digest that the caller computed.
 pub(super) fn client_digest(digest: &Bytes) -> Result<Fingerprint, ApiError> {
     if digest.is_empty() || digest.len() > limits::MAX_FINGERPRINT_BYTES {
@@ -75,7 +82,7 @@ pub(super) fn client_digest(digest: &Bytes) -> Result<Fingerprint, ApiError> {
         let detail = format!("fingerprint has {} bytes: send 1 to {most}", digest.len());
         return Err(invalid(Code::FingerprintInvalid, "fingerprint", detail));
     }
-    Ok(Fingerprint { version: 0, selection: 0, digest: digest.as_ref().into() })
+    Ok(Fingerprint { version: 0, selection: 0, digest: digest.as_ref().into(), owner: None })
 }
 
 /// Checks the text of a token. The store parses it.

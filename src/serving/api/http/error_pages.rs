@@ -10,7 +10,7 @@ macro_rules! pages {
 
 /// Codes and pages, without those that a node itself returns too.
 static PAGES: &[(&str, &str)] = pages! {
-    "key-missing" "tenant-missing" "request-unreadable" "request-timeout" "repeatability-unsupported" "key-reused"
+    "key-missing" "tenant-missing" "request-unreadable" "request-timeout" "other-caller" "handler-failed" "key-reused"
     "in-progress" "outcome-unknown" "in-doubt" "superseded" "store-refused" "key-expired" "rate-limited" "quota-exceeded"
     "replay-unavailable" "route-unknown" "request-refused" "tunnel-refused" "upstream-unreachable" "upstream-timeout"
     "upstream-broken" "gateway-overloaded" "saga-suspended" "saga-refused" "compensation-failed" "body-consumed"

@@ -26,22 +26,22 @@ pub fn refusals(bytes: &[u8]) -> Vec<Code> {
     let refused = [
         json(bytes, |body: requests::ReserveRequest| decode::reserve(body.into_message()?, now)),
         json(bytes, |body: requests::CompleteRequest| decode::complete(body.into_message()?, MAX_ENVELOPE_BODY_BYTES)),
-        json(bytes, |body: requests::ReleaseRequest| decode::release(body.into_message())),
+        json(bytes, |body: requests::ReleaseRequest| decode::release(body.into_message()?, MAX_ENVELOPE_BODY_BYTES)),
         json(bytes, |body: requests::ExtendRequest| decode::extend(body.into_message())),
         json(bytes, |body: requests::CheckpointRequest| decode::checkpoint(body.into_message()?)),
         json(bytes, |body: requests::ClaimRequest| decode::claim(body.into_message()?, now)),
         json(bytes, |body: requests::ResolveRequest| decode::resolve(body.into_message()?, MAX_ENVELOPE_BODY_BYTES)),
         grpc(bytes, |message: v1::ReserveRequest| decode::reserve(message, now)),
         grpc(bytes, |message: v1::CompleteRequest| decode::complete(message, MAX_ENVELOPE_BODY_BYTES)),
-        grpc(bytes, decode::release),
+        grpc(bytes, |message: v1::ReleaseRequest| decode::release(message, MAX_ENVELOPE_BODY_BYTES)),
         grpc(bytes, decode::extend),
         grpc(bytes, decode::checkpoint),
         grpc(bytes, |message: v1::LookupRequest| decode::lookup(&message)),
         grpc(bytes, |message: v1::ClaimRequest| decode::claim(message, now)),
         grpc(bytes, |message: v1::ResolveRequest| decode::resolve(message, MAX_ENVELOPE_BODY_BYTES)),
         session_messages::parse_call(bytes).err().map(|malformed| malformed.error.code()),
-        json(bytes, |body: TrafficReport| traffic::parse(body.into_message(), |_| true)),
-        grpc(bytes, |message: v1::ReportTrafficRequest| traffic::parse(message, |_| true)),
+        json(bytes, |body: TrafficReport| traffic::parse(body.into_message(), |_| true, |_, _| None)),
+        grpc(bytes, |message: v1::ReportTrafficRequest| traffic::parse(message, |_| true, |_, _| None)),
     ];
     refused.into_iter().flatten().collect()
 }

@@ -133,12 +133,14 @@ struct ContractAnswer {
     consistency: String,
     fail: String,
     on_lapse: String,
+    /// `on_lapse` is `hold` only because nothing else was chosen. Middleware then stores a 5xx, and `repeatable` applies.
+    hold_by_default: bool,
     lease_ms: u32,
     retention_ms: u64,
     /// The statuses of responses that are stored. Absent for the default ones: those of the profile apply.
     #[serde(skip_serializing_if = "Option::is_none")]
     statuses: Option<Vec<u32>>,
-    /// The response headers that are stored, in lower case.
+    /// The response headers that are stored, in lower case. `*` stands for all that can be, except `set-cookie`.
     headers: Vec<String>,
     /// The largest body that is stored.
     max_body_bytes: u64,
@@ -245,6 +247,7 @@ pub(super) async fn contract(
         consistency: contract.consistency,
         fail: contract.fail,
         on_lapse: contract.on_lapse,
+        hold_by_default: contract.hold_by_default,
         lease_ms: contract.lease_ms,
         retention_ms: contract.retention_ms,
         statuses: contract.statuses.map(|own| own.statuses),

@@ -16,8 +16,8 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::schemas::{
-    Actor, Base64, CheckpointName, ClientVersion, EndpointName, FingerprintHex, Key, Method, NonceHex, Reason,
-    RequestHeader, ResponseHeader, Tenant, Token, Unsigned,
+    Actor, Base64, CallerHex, CheckpointName, ClientVersion, EndpointName, FingerprintHex, Key, Method, NonceHex,
+    Reason, RequestHeader, ResponseHeader, Tenant, Token, Unsigned,
 };
 use super::strict_json::{JsonObject, WholeNumber};
 use crate::serving::api::error::{ApiError, Code};
@@ -55,6 +55,15 @@ pub(super) struct ReserveRequest {
     /// The largest `position` of the key's partition that the caller has received. The response is no older.
     #[schema(value_type = Option<Unsigned>)]
     seen: Option<WholeNumber<u64>>,
+    /// A digest of the credentials and the host name of the request: 16 bytes in hex. The key then belongs to this
+    /// caller, and any other gets `other_caller`.
+    #[schema(value_type = Option<CallerHex>)]
+    caller: Option<String>,
+    /// The key belongs to no caller, because it has a scope or all callers are one. `caller` then only finds a refusal.
+    shared: Option<bool>,
+    /// The work is safe to repeat: after an attempt without an outcome the key is granted again, flagged. It has no
+    /// effect under the severity `critical`, or if the policy has `on_lapse = "hold"` written in it.
+    repeatable: Option<bool>,
 }
 
 /// A request for the store to fingerprint.
@@ -132,6 +141,13 @@ pub(super) struct ReleaseRequest {
     /// The token of the grant.
     #[schema(value_type = Token)]
     token: String,
+    /// A response that is final only for the credentials that got it, such as a 401. A later Reserve with the same
+    /// `caller` gets it as a replay, and one with another is granted.
+    #[schema(value_type = Option<Envelope>)]
+    refusal: Option<JsonObject<Envelope>>,
+    /// As in the Reserve. Required with `refusal`.
+    #[schema(value_type = Option<CallerHex>)]
+    caller: Option<String>,
 }
 
 /// Restarts the lease of a grant.
@@ -291,6 +307,9 @@ impl ReserveRequest {
             lease_ms: self.lease_ms.map(number),
             wait_ms: self.wait_ms.map(number),
             seen: self.seen.map(number),
+            caller: caller(self.caller.as_deref())?,
+            shared: self.shared.unwrap_or_default(),
+            repeatable: self.repeatable.unwrap_or_default(),
         })
     }
 }
@@ -330,8 +349,14 @@ impl CompleteRequest {
 }
 
 impl ReleaseRequest {
-    pub(super) fn into_message(self) -> v1::ReleaseRequest {
-        v1::ReleaseRequest { tenant: self.tenant, key: self.key, token: self.token }
+    pub(super) fn into_message(self) -> Result<v1::ReleaseRequest, ApiError> {
+        Ok(v1::ReleaseRequest {
+            tenant: self.tenant,
+            key: self.key,
+            token: self.token,
+            refusal: self.refusal.map(|JsonObject(envelope)| envelope.into_message()).transpose()?,
+            caller: caller(self.caller.as_deref())?,
+        })
     }
 }
 
@@ -393,6 +418,10 @@ impl ResolveRequest {
             reason: self.reason,
         })
     }
+}
+
+fn caller(text: Option<&str>) -> Result<Bytes, ApiError> {
+    text.map_or(Ok(Bytes::new()), |text| hex(text, Code::InputInvalid, "caller"))
 }
 
 fn number<T>(number: WholeNumber<T>) -> T {

@@ -29,6 +29,8 @@ pub(super) enum ReserveAnswer {
     },
     /// The key was used for another request.
     Mismatch,
+    /// The key belongs to another caller, whose request may have been executed.
+    OtherCaller,
     /// Another attempt is in flight.
     InProgress {
         /// Retry after this time, in milliseconds.
@@ -88,6 +90,8 @@ pub(super) enum PeekAnswer {
     },
     /// The key is completed, with another request.
     Mismatch,
+    /// The key is completed, and belongs to another caller.
+    OtherCaller,
     /// An attempt may have been executed, and this node has no response to return.
     InUse,
     /// The node knows of no attempt that may have been executed.
@@ -125,6 +129,8 @@ pub(super) struct Granted {
     possible_duplicate: bool,
     /// The same grant was returned before, for the same nonce.
     repeated: bool,
+    /// If this attempt ends without an outcome, the key is held: no retry runs until it is resolved.
+    holds: bool,
 }
 
 /// A response.

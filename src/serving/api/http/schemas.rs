@@ -78,6 +78,7 @@ shape!(EndpointName, string_schema("^[ -~]*$", 0, limits::MAX_ENDPOINT_BYTES).bu
 shape!(ClientVersion, string_schema("^[!-~]*$", 0, limits::MAX_CLIENT_VERSION_BYTES).build());
 shape!(FingerprintHex, string_schema("^([0-9A-Fa-f]{2})+$", 2, 2 * limits::MAX_FINGERPRINT_BYTES).build());
 shape!(NonceHex, string_schema("^([0-9A-Fa-f]{2})+$", 2, 2 * limits::MAX_NONCE_BYTES).build());
+shape!(CallerHex, string_schema("^[0-9A-Fa-f]{32}$", 32, 32).build());
 shape!(Method, string_schema("^[!#$%&'*+.^_`|~0-9A-Za-z-]+$", 1, limits::MAX_ENDPOINT_BYTES).build());
 shape!(Base64, string_schema(BASE64_PATTERN, 0, 0).content_encoding("base64").build());
 shape!(

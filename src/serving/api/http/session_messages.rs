@@ -140,7 +140,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
     Ok(match method {
         "reserve" => Call::Reserve(call::<requests::ReserveRequest>(body)?.into_message()?),
         "complete" => Call::Complete(call::<requests::CompleteRequest>(body)?.into_message()?),
-        "release" => Call::Release(call::<requests::ReleaseRequest>(body)?.into_message()),
+        "release" => Call::Release(call::<requests::ReleaseRequest>(body)?.into_message()?),
         "extend" => Call::Extend(call::<requests::ExtendRequest>(body)?.into_message()),
         "checkpoint" => Call::Checkpoint(call::<requests::CheckpointRequest>(body)?.into_message()?),
         "peek" => Call::Peek(call::<requests::ReserveRequest>(body)?.into_message()?),

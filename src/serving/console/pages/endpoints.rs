@@ -169,6 +169,9 @@ fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
         Consistency::Global => "One region at a time grants a key, and most regions have it before the response.",
     };
     let on_lapse = match contract.on_lapse {
+        OnLapse::Hold if contract.holds_by_default => {
+            "Retries are refused until the outcome is known, unless the work is repeatable."
+        }
         OnLapse::Hold => "Retries are refused until the outcome is known.",
         OnLapse::Regrant => "A retry runs, flagged as a possible duplicate.",
     };

@@ -84,7 +84,7 @@ fn precaution(leader: &Leader<'_>, home: usize, registrations: Set) -> Precautio
 
 fn intent() -> Intent {
     Intent {
-        fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into() },
+        fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into(), owner: None },
         endpoint: EndpointName::parse("pay").expect("the name is valid"),
         terms: GrantTerms { policy_revision: 0, lease_ms: 1, on_lapse: OnLapse::Hold, retention_ms: 1 },
         at: LogTime::default(),

@@ -43,13 +43,14 @@ impl Facts {
 
 impl Refusal {
     /// All codes.
-    pub const CODES: [&str; 25] = [
+    pub const CODES: [&str; 26] = [
         "key-missing",
         "key-invalid",
         "tenant-missing",
         "request-unreadable",
         "request-timeout",
-        "repeatability-unsupported",
+        "other-caller",
+        "handler-failed",
         "key-reused",
         "request-not-comparable",
         "in-progress",
@@ -113,9 +114,13 @@ impl Refusal {
                 Code::DeadlineExceeded,
                 true,
             ),
-            Self::Unsupported => {
-                let (code, title) = ("repeatability-unsupported", "Requests with this method are not protected");
-                row(code, title, S::NOT_IMPLEMENTED, Code::Unimplemented, false).rejected()
+            Self::OtherCaller => {
+                let (code, title) = ("other-caller", "The idempotency key was used by another caller");
+                row(code, title, S::CONFLICT, Code::FailedPrecondition, false).with_should_retry(false)
+            }
+            Self::HandlerFailed => {
+                let (code, title) = ("handler-failed", "The service has failed to execute the request");
+                row(code, title, S::INTERNAL_SERVER_ERROR, Code::Internal, false).with_should_retry(false)
             }
             Self::KeyReused => {
                 let (code, title) = ("key-reused", "The idempotency key was used for another request");

@@ -19,7 +19,8 @@ fn examples() -> Vec<Refusal> {
         Refusal::TenantMissing,
         Refusal::RequestUnreadable,
         Refusal::RequestTimeout { limit_ms: 30_000 },
-        Refusal::Unsupported,
+        Refusal::OtherCaller,
+        Refusal::HandlerFailed,
         Refusal::KeyReused,
         Refusal::NotComparable,
         Refusal::InProgress { retry_after_ms: 250 },
@@ -68,7 +69,8 @@ fn statuses_and_headers_of_every_refusal() {
         "tenant-missing 401 | www-authenticate: Bearer realm=\"api\"",
         "request-unreadable 400",
         "request-timeout 408",
-        "repeatability-unsupported 501",
+        "other-caller 409 | stripe-should-retry: false",
+        "handler-failed 500 | stripe-should-retry: false",
         "key-reused 409 | stripe-should-retry: false",
         "request-not-comparable 409 | stripe-should-retry: false",
         "in-progress 409 | retry-after: 1 | stripe-should-retry: true",
@@ -117,7 +119,7 @@ fn profiles_change_some_statuses_and_nothing_else() {
         .filter(|refusal| shown(refusal, &oasis).contains("repeatability-result: rejected"))
         .map(Refusal::code)
         .collect();
-    assert_eq!(rejected, ["key-missing", "key-invalid", "repeatability-unsupported", "key-reused", "key-expired"]);
+    assert_eq!(rejected, ["key-missing", "key-invalid", "key-reused", "key-expired"]);
 }
 
 #[test]

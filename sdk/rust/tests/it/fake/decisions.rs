@@ -65,13 +65,7 @@ impl World {
                 let outcome = Some(v1::checkpoint_response::Outcome::StaleToken(stale));
                 Answer::Checkpoint(v1::CheckpointResponse { outcome, epoch })
             }
-            Call::Lookup(request) => {
-                // The layer looks up only child keys.
-                let key = self.keys.get(&request.key).filter(|_| request.key.starts_with("child."));
-                let fingerprint = key.and_then(|key| key.fingerprint.clone());
-                let record = fingerprint.map(|fingerprint| v1::Record { fingerprint, ..v1::Record::default() });
-                Answer::Lookup(v1::LookupResponse { record, epoch })
-            }
+            Call::Lookup(_) => Answer::Lookup(v1::LookupResponse { record: None, epoch }),
             Call::Claim(request) if self.keys.get(&request.key).is_some_and(|key| key.envelope.is_some()) => {
                 let not = v1::NotClaimable { state: v1::KeyState::Completed.into() };
                 let outcome = Some(v1::claim_response::Outcome::NotClaimable(not));
@@ -104,6 +98,7 @@ impl World {
             checkpoint: None,
             possible_duplicate: false,
             repeated,
+            holds: false,
         }
     }
 

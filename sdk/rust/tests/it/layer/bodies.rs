@@ -54,7 +54,7 @@ async fn what_is_replayed_is_what_was_sent() -> anyhow::Result<()> {
         ensure!(first.header("idempotency-status") == Some("executed") && first.body == body, "{}", first.head());
         let replay = bench.send(always!(runs, answer(500, &[], full(other.clone()))), post("k", "{}")).await?;
         ensure!((replay.status, &replay.body, ran(&runs)) == (status, &body, 1));
-        let stored = ["content-type", "content-encoding", "link", "location", "cache-control", "etag"];
+        let stored = ["content-type", "content-encoding", "link", "location", "cache-control", "etag", "x-other"];
         for (name, _) in headers {
             let lines =
                 |seen: &super::ReceivedResponse| seen.headers.get_all(*name).iter().cloned().collect::<Vec<_>>();
@@ -183,13 +183,26 @@ async fn a_stream_is_not_replayed() -> anyhow::Result<()> {
         sender.send(data(piece)).await?;
         let response = tokio::time::timeout(super::PATIENCE, bench.begin(app.clone(), post("k", "{}"))).await??;
         let unavailable = response.headers().get("idempotency-replay-unavailable").context("it is a stream")?;
-        ensure!(unavailable == "streaming" && response.headers().contains_key("idempotency-expires"));
-        // The outcome is recorded before the stream ends.
-        let again = bench.send(app, post("k", "{}")).await?;
-        ensure!(again.code() == "replay-unavailable" && ran(&runs) == 1);
+        ensure!(unavailable == "streaming");
+        ensure!(bench.send(app.clone(), post("k", "{}")).await?.code() == "in-progress");
         sender.send(data("last")).await?;
         drop(sender);
         ensure!(whole(response).await?.body == format!("{piece}last"));
+        bench.layer.settle().await;
+        ensure!(bench.send(app.clone(), post("k", "{}")).await?.code() == "replay-unavailable" && ran(&runs) == 1);
+
+        // A caller that leaves cancels the handler, perhaps before its effect.
+        let endless = always!(
+            runs,
+            answer(
+                200,
+                &[("content-type", content_type)],
+                StreamBody::new(futures_util::stream::pending().boxed()).boxed_unsync()
+            )
+        );
+        drop(bench.begin(endless, post("left", "{}")).await?);
+        bench.layer.settle().await;
+        ensure!(bench.region.stored("left").is_none() && bench.region.holds("left"));
     }
     Ok(())
 }
@@ -197,18 +210,18 @@ async fn a_stream_is_not_replayed() -> anyhow::Result<()> {
 /// The caller gets the partial response, as without the layer. Its status is recorded, so the request is not executed
 /// again.
 #[tokio::test]
-async fn a_response_that_breaks_off_is_recorded_by_its_status() -> anyhow::Result<()> {
+async fn the_outcome_of_a_response_that_breaks_off_is_unknown() -> anyhow::Result<()> {
     let bench = Bench::new(rules()).await?;
     let runs = count();
     let app = always!(runs, answer(200, &[], pieces(vec![data("half"), Err(Broken)])));
     let response = bench.begin(app.clone(), post("k", "{}")).await?;
-    ensure!(response.headers().get("idempotency-status").context("a status")? == "executed");
+    ensure!(response.headers().get("idempotency-status").context("a status")? == "unknown");
     let mut body = response.into_body();
     ensure!(http_body::Body::size_hint(&body).exact().is_none(), "more was promised");
     ensure!(body.frame().await.context("a frame")??.into_data().ok() == Some(Bytes::from("half")));
     ensure!(body.frame().await.context("an error")?.err() == Some(Broken));
     let again = bench.send(app, post("k", "{}")).await?;
-    ensure!(again.code() == "replay-unavailable" && ran(&runs) == 1, "{}", again.head());
+    ensure!(again.code() == "in-progress" && bench.region.stored("k").is_none() && ran(&runs) == 1, "{}", again.head());
     Ok(())
 }
 

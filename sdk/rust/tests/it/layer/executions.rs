@@ -131,8 +131,21 @@ async fn the_caller_leaves_before_it_runs() -> anyhow::Result<()> {
 
 /// The caller gets the panic, as without the layer. The key is left to lapse, because the effect may have happened.
 #[tokio::test]
-async fn the_application_panics_after_its_effect() -> anyhow::Result<()> {
+async fn a_panic_counts_as_a_500() -> anyhow::Result<()> {
     let bench = Bench::new(rules()).await?;
+    let died =
+        AssertUnwindSafe(bench.send(|_| async { panic!("after the effect") }, post("k", "{}"))).catch_unwind().await;
+    ensure!(died.is_err() && bench.take_results().await == "died");
+    let runs = count();
+    let again = bench.send(counting(&runs, 201), post("k", "{}")).await?;
+    ensure!((again.status, again.code(), ran(&runs)) == (500, "handler-failed".to_owned(), 0), "{}", again.head());
+    ensure!(again.header("idempotency-outcome") == Some("unknown"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn under_hold_a_panic_leaves_the_outcome_unknown() -> anyhow::Result<()> {
+    let bench = Bench::new(rules().with_on_lapse(holdfast_client::http::OnLapse::Hold)).await?;
     let runs = count();
     let app = {
         let runs = Arc::clone(&runs);
@@ -160,6 +173,7 @@ async fn the_application_knows_its_execution() -> anyhow::Result<()> {
     let bench = Bench::new(rules()).await?;
     let checkpoint = v1::CheckpointData { name: "charged".to_owned(), data: "7".into() };
     let granted = v1::Granted {
+        holds: false,
         token: "3.9.x".to_owned(),
         fencing: Some(v1::FencingToken { epoch: 3, sequence: 9 }),
         start_within_ms: 10_000,

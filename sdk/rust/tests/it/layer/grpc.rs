@@ -84,9 +84,9 @@ async fn a_unary_call_is_replayed_with_its_trailers() -> anyhow::Result<()> {
     ensure!(first.body == message("run 1 of 11 bytes") && status(&first)?.code() == Code::Ok);
     let replay = bench.send(unary(&runs, Code::Internal), call("k", halves())).await?;
     ensure!(replay.header("idempotent-replayed") == Some("true") && replay.body == first.body, "{}", replay.head());
-    ensure!(replay.header("content-type") == Some("application/grpc") && replay.header("x-server").is_none());
+    ensure!(replay.header("content-type") == Some("application/grpc") && replay.header("x-server") == Some("7"));
     let kept = replay.trailers.as_ref().context("trailers")?;
-    ensure!(kept.get("grpc-status").context("a status")? == "0" && !kept.contains_key("x-cost"));
+    ensure!(kept.get("grpc-status").context("a status")? == "0" && kept.contains_key("x-cost"));
     ensure!(ran(&runs) == 1);
     let reused = bench.send(unary(&runs, Code::Ok), call("k", pieces(vec![data(message("other"))]))).await?;
     let refusal = status(&reused)?;
@@ -102,8 +102,10 @@ async fn the_disposition_of_a_call_follows_from_its_status() -> anyhow::Result<(
         (Code::NotFound, "executed", false),
         (Code::AlreadyExists, "executed", false),
         (Code::Unauthenticated, "released", true),
-        (Code::Unavailable, "released", true),
-        (Code::Internal, "released", true),
+        (Code::Unimplemented, "released", true),
+        (Code::ResourceExhausted, "executed", false),
+        (Code::Unavailable, "executed", false),
+        (Code::Internal, "executed", false),
     ] {
         let bench = Bench::new(rules()).await?;
         let runs = count();
@@ -196,8 +198,8 @@ async fn streams_run_once_and_are_not_replayed() -> anyhow::Result<()> {
     ensure!(bench.take_results().await == "executed");
     ensure!(status(&bench.send(app, one()).await?)?.code() == Code::FailedPrecondition);
 
-    // A stream that fails at its end, whose key is released.
-    let bench = Bench::new(rules()).await?;
+    // A stream that fails at its end, of work that is safe to repeat.
+    let bench = Bench::new(rules().repeatable()).await?;
     let app = |_: AppRequest| {
         let body = pieces(vec![data(message("one")), data(message("two")), trailers(Code::Unavailable, "gone")]);
         std::future::ready(answer(200, &GRPC, body))

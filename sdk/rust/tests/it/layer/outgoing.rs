@@ -78,20 +78,45 @@ async fn all_sends_of_a_call_have_one_key_and_equal_orders_have_two() -> anyhow:
 }
 
 #[tokio::test]
-async fn a_retry_loop_above_is_reported_once_unless_it_keeps_the_key() -> anyhow::Result<()> {
-    let warnings = count();
-    let _counting =
-        tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::outgoing"));
-    let (bank, sent) = scripted(&[201, 0, 0, 0]);
+async fn an_equal_request_takes_over_the_key_of_an_unanswered_call() -> anyhow::Result<()> {
+    let (bank, sent) = scripted(&[0, 201, 201, 504, 201, 201]);
     let bank = bank.attempts(1);
-    bank.send(charge("http://bank/")).await?;
+    let of_bob = || {
+        let mut request = charge("http://bank/");
+        request.headers_mut().insert("x-shop-token", http::HeaderValue::from_static("bob"));
+        request
+    };
     let error = bank.send(charge("http://bank/")).await.err().context("no response")?;
-    let mut retry = charge("http://bank/");
-    retry.headers_mut().insert("idempotency-key", error.key().context("a key")?.clone());
-    ensure!(bank.send(retry).await.is_err() && keys(&sent)[1] == keys(&sent)[2] && ran(&warnings) == 0);
-    for _ in 0..2 {
-        let _either = bank.send(charge("http://bank/")).await;
-        ensure!(ran(&warnings) == 1);
+    bank.send(of_bob()).await?;
+    bank.send(charge("http://other-bank/")).await?;
+    for _ in 0..3 {
+        bank.send(charge("http://bank/")).await?;
+    }
+    let keys = keys(&sent);
+    let is_first = Vec::from_iter(keys.iter().map(|key| *key == keys[0]));
+    ensure!(error.key().is_some() && is_first == [true, false, false, true, true, false], "{keys:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_status_that_another_service_has_returned_is_a_failure() -> anyhow::Result<()> {
+    for script in [&[401], &[402], &[429]] {
+        let bench = Bench::new(Rules::default()).await?;
+        let bank = scripted(script).0.attempts(1);
+        let app = move |_| {
+            let bank = bank.clone();
+            async move {
+                let passed_on =
+                    bank.send(charge("http://bank/")).await.map_or(0, |response| response.status().as_u16());
+                answer(passed_on, &[("retry-after", "1")], full(""))
+            }
+        };
+        let first = bench.send(app, post("k", "{}")).await?;
+        ensure!(
+            first.header("idempotency-outcome") == Some("unknown") && bench.region.releases() == 0,
+            "{}",
+            first.head()
+        );
     }
     Ok(())
 }

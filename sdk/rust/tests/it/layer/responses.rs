@@ -26,7 +26,7 @@ async fn the_first_run_and_its_replays() -> anyhow::Result<()> {
     ensure!(first.body == "run 1");
     for body in [r#"{"amount":1}"#, r#"{ "amount": 1.0 }"#] {
         let replay = bench.send(counting(&count, 500), post("k", body)).await?;
-        let head = format!("201 | {MARKS}idempotency-status: replayed | idempotent-replayed: true");
+        let head = format!("201 | {MARKS}idempotency-status: replayed | idempotent-replayed: true | x-run: 1");
         ensure!(replay.head() == head, "{}", replay.head());
         ensure!(replay.body == first.body && replay.header("content-type") == Some("text/plain"));
     }
@@ -168,7 +168,7 @@ async fn the_store_is_unavailable() -> anyhow::Result<()> {
 #[tokio::test]
 async fn failures_of_the_application_follow_the_rules() -> anyhow::Result<()> {
     // The attempt lapses at once, which flags the retry.
-    let bench = Bench::new(high()).await?;
+    let bench = Bench::new(high().repeatable()).await?;
     let runs = count();
     let failed = bench.send(counting(&runs, 500), post("k", "{}")).await?;
     let head = "500 | holdfast-epoch: eu/0=3 | idempotency-key: k | idempotency-status: released | x-run: 1";
@@ -187,7 +187,7 @@ async fn failures_of_the_application_follow_the_rules() -> anyhow::Result<()> {
     ensure!(again.code() == "in-progress" && ran(&runs) == 1);
 
     // Stored, because execution had begun.
-    let bench = Bench::new(high().with_profile(Profile::Stripe)).await?;
+    let bench = Bench::new(high()).await?;
     let runs = count();
     bench.send(counting(&runs, 500), post("k", "{}")).await?;
     let again = bench.send(counting(&runs, 201), post("k", "{}")).await?;
@@ -197,14 +197,14 @@ async fn failures_of_the_application_follow_the_rules() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn refusals_are_stored_unless_the_client_sends_the_same_key_again() -> anyhow::Result<()> {
-    for status in [400, 404, 422] {
+    for status in [400, 404, 409, 412, 422, 423, 429] {
         let bench = Bench::new(high()).await?;
         let runs = count();
         bench.send(counting(&runs, status), post("k", "{}")).await?;
         let again = bench.send(counting(&runs, 201), post("k", "{}")).await?;
         ensure!((again.status, ran(&runs)) == (status, 1), "{status}");
     }
-    for status in [401, 402, 403, 407, 409, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431] {
+    for status in [401, 407, 411, 415, 417, 421, 425, 426, 428, 431] {
         let bench = Bench::new(high().with_on_lapse(OnLapse::Hold)).await?;
         let runs = count();
         let refused = bench.send(counting(&runs, status), post("k", "{}")).await?;
@@ -303,7 +303,7 @@ async fn oasis_clients_get_their_headers() -> anyhow::Result<()> {
         ("POST", "", "key-invalid", 400),
         ("POST", "now", "key-invalid", 400),
         ("POST", long_ago, "key-expired", 412),
-        ("DELETE", long_ago, "repeatability-unsupported", 501),
+        ("DELETE", long_ago, "key-expired", 412),
     ] {
         let refused = bench.send(counting(&runs, 201), request(method, sent, "{}")?).await?;
         ensure!((refused.code(), refused.status) == (code.to_owned(), status), "{}", refused.head());

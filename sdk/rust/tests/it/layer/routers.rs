@@ -4,20 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use axum::Router;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use holdfast_client::client::Client;
 use holdfast_client::http::{KeySource, Rules, WebhookSender};
-use holdfast_client::keys::IdempotencyKey;
-use holdfast_client::layer::IdempotencyLayer;
-use holdfast_client::proto::v1;
+use holdfast_client::layer::{Builder, IdempotencyLayer};
 use http::Request;
 use sha2::Sha256;
 use tower::ServiceExt as _;
 
 use super::{Bench, count, full, post, ran};
-use crate::fake::{Node, Region};
+use crate::fake::Region;
 
 fn counting_route(path: &str, runs: &Arc<AtomicUsize>) -> Router {
     let runs = Arc::clone(runs);
@@ -25,47 +23,27 @@ fn counting_route(path: &str, runs: &Arc<AtomicUsize>) -> Router {
     Router::new().route(path, axum::routing::post(handler))
 }
 
-/// Receivers at `/0/webhook`, `/1/webhook` and so on, whose secret is their number.
-async fn receivers(nodes: &[Node], runs: &Arc<AtomicUsize>) -> anyhow::Result<Router> {
-    let client = Client::builder().nodes(nodes.iter().map(|node| node.address.to_string())).connect().await?;
-    let mut app = Router::new();
-    for number in 0..9 {
-        let source = KeySource::webhook(WebhookSender::GitHub, &[number.to_string()])?;
-        let layer = IdempotencyLayer::builder(client.clone()).rules(Rules::default().with_key_source(source)).build();
-        app = app.nest(&format!("/{number}"), counting_route("/webhook", runs).layer(layer));
-    }
-    Ok(app)
-}
-
-async fn deliver(app: &Router, receiver: u8) -> anyhow::Result<u16> {
-    let mac = Hmac::<Sha256>::new_from_slice(receiver.to_string().as_bytes())?.chain_update("{}").finalize();
-    let request = Request::post(format!("/{receiver}/webhook"))
-        .header("x-github-delivery", "1")
-        .header("x-hub-signature-256", format!("sha256={}", crate::hex(&mac.into_bytes())));
-    Ok(app.clone().oneshot(request.body(full("{}"))?).await?.status().as_u16())
+fn receiver(client: &Client) -> anyhow::Result<Builder> {
+    let source = KeySource::webhook(WebhookSender::GitHub, &["secret"])?;
+    Ok(IdempotencyLayer::builder(client.clone()).rules(Rules::default().with_key_source(source)))
 }
 
 #[tokio::test]
-async fn eight_nested_receivers_run_an_event_once_each_and_a_ninth_is_refused() -> anyhow::Result<()> {
+async fn receivers_with_one_secret_each_run_an_event_once_and_need_a_name() -> anyhow::Result<()> {
     let (_region, nodes) = Region::start(1)?;
-    let runs = count();
-    let app = receivers(&nodes, &runs).await?;
-    for receiver in (0..8).chain(0..8) {
-        ensure!(deliver(&app, receiver).await? == 200);
-    }
-    ensure!(deliver(&app, 8).await? == 409 && ran(&runs) == 8);
-    Ok(())
-}
+    let client = Client::builder().nodes(nodes.iter().map(|node| node.address.to_string())).connect().await?;
+    let unnamed = receiver(&client)?;
+    ensure!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| unnamed.build())).is_err());
 
-#[tokio::test]
-async fn an_event_does_not_run_before_its_owner_is_recorded() -> anyhow::Result<()> {
-    let (region, nodes) = Region::start(1)?;
-    let runs = count();
-    let app = receivers(&nodes, &runs).await?;
-    let key = IdempotencyKey::parse("github:1")?.scoped("POST /webhook").context("no scope")?;
-    let in_doubt = v1::reserve_response::Outcome::InDoubt(v1::InDoubt { retry_after_ms: 500 });
-    region.force_outcome(key.child("holdfast receiver").as_str(), in_doubt);
-    ensure!(deliver(&app, 0).await? == 503 && ran(&runs) == 0 && region.releases() == 1);
+    let (runs, mac) = (count(), Hmac::<Sha256>::new_from_slice(b"secret")?.chain_update("{}").finalize().into_bytes());
+    for name in ["billing", "mail", "billing", "mail"] {
+        let app = counting_route("/webhook", &runs).layer(receiver(&client)?.endpoint(name).build());
+        let request = Request::post("/webhook")
+            .header("x-github-delivery", "1")
+            .header("x-hub-signature-256", format!("sha256={}", crate::hex(&mac)));
+        ensure!(app.oneshot(request.body(full("{}"))?).await?.status() == 200);
+    }
+    ensure!(ran(&runs) == 2);
     Ok(())
 }
 

@@ -75,7 +75,8 @@ async fn observing_changes_nothing_and_reports_the_would_be_result() -> anyhow::
 #[tokio::test]
 async fn observing_follows_the_application_and_extends_the_lease() -> anyhow::Result<()> {
     for (status, chosen, expected, then) in [
-        (500, None, "released", "released"),
+        (500, None, "executed", "replayed"),
+        (415, None, "released", "released"),
         (500, Some(Disposition::Stored), "executed", "replayed"),
         (504, Some(Disposition::Lapses), "unknown", "in-progress"),
     ] {
@@ -134,13 +135,16 @@ async fn optional_lets_requests_without_a_key_pass_and_required_does_not() -> an
 }
 
 #[tokio::test]
-async fn other_methods_pass() -> anyhow::Result<()> {
+async fn every_write_with_a_key_is_protected_and_only_the_listed_methods_need_one() -> anyhow::Result<()> {
     let bench = Bench::with(rules(Stage::Strict), |builder| builder.methods([Method::PUT])).await?;
     let runs = count();
-    for (method, protected) in [("GET", false), ("POST", false), ("DELETE", false), ("PUT", true)] {
+    for (method, protected) in [("GET", false), ("POST", true), ("DELETE", true), ("PUT", true)] {
         let request = Request::builder().method(method).uri("/").header("idempotency-key", method).body(full(""))?;
         let seen = bench.send(counting(&runs, 200), request).await?;
         ensure!(seen.headers.contains_key("idempotency-status") == protected, "{method}");
+        let keyless =
+            bench.send(counting(&runs, 200), Request::builder().method(method).uri("/").body(full(""))?).await?;
+        ensure!((keyless.status == 400) == (method == "PUT"), "{method}");
     }
     Ok(())
 }

@@ -27,11 +27,14 @@ fn extends(region: &Region) -> usize {
 
 #[tokio::test]
 async fn the_response_to_a_broken_body_is_not_stored_and_its_key_is_not_released() -> anyhow::Result<()> {
-    let high = Rules::of(Severity::High);
+    let high = Rules::of(Severity::High).repeatable();
     let states_no_effects = high.clone().with_on_failure(OnFailure::Release);
-    for (rules, status) in
-        [(high, "released"), (states_no_effects, "released"), (Rules::of(Severity::Critical), "unknown")]
-    {
+    for (rules, status) in [
+        (high, "released"),
+        (states_no_effects, "released"),
+        (Rules::default(), "unknown"),
+        (Rules::of(Severity::Critical), "unknown"),
+    ] {
         let bench = Bench::new(rules.with_max_request_bytes(4)).await?;
         let broken = bench.send(import, upload(pieces(vec![data("first rows"), Err(Broken)]))).await?;
         ensure!((broken.status, broken.header("idempotency-status")) == (400, Some(status)), "{}", broken.head());

@@ -1,12 +1,11 @@
-//! Vectors of what becomes of a response: whether it is stored, and in which envelope.
+//! Vectors of the envelope in which a response is stored.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use holdfast_client::client::Envelope;
 use holdfast_client::http::{
-    Disposition, NEVER_STORED, Profile, Response, STORED_HEADERS, Stored, Unavailable, decode_envelope, disposition,
-    encode_outcome, encode_response,
+    NEVER_STORED, Response, Stored, Unavailable, decode_envelope, encode_outcome, encode_response,
 };
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -14,45 +13,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::{check, header_map, lines, listed, rules};
 use crate::hex;
-
-#[test]
-fn statuses() -> anyhow::Result<()> {
-    let variants = [
-        json!({ "severity": "critical" }),
-        json!({ "severity": "high" }),
-        json!({ "severity": "medium" }),
-        json!({ "severity": "low" }),
-        json!({ "severity": "high", "on_lapse": "hold" }),
-        json!({ "severity": "critical", "on_lapse": "regrant" }),
-        json!({ "severity": "high", "on_failure": "lapse" }),
-        json!({ "severity": "critical", "on_failure": "release" }),
-        json!({ "severity": "high", "statuses": [200, 201, 409, 503] }),
-        json!({ "severity": "critical", "statuses": [404] }),
-    ];
-    let mut cases = Vec::new();
-    for profile in Profile::ALL {
-        for mut written in variants.clone() {
-            written["profile"] = json!(profile.as_str());
-            let [stored, released, lapses] = [Disposition::Stored, Disposition::Released, Disposition::Lapses]
-                .map(|wanted| ranges(&written, wanted));
-            cases.push(json!({ "rules": written, "stored": stored, "released": released, "lapses": lapses }));
-        }
-    }
-    let about = "What becomes of the key after a response with each status from 100 to 599, as inclusive ranges.";
-    check("statuses.json", about, &json!({ "cases": cases }))
-}
-
-/// Returns the ranges of the statuses that have this disposition.
-fn ranges(written: &Value, wanted: Disposition) -> Vec<(u16, u16)> {
-    let (rules, mut ranges) = (rules(written), Vec::new());
-    for status in (100..600).filter(|code| disposition(status(*code), &rules) == wanted) {
-        match ranges.last_mut() {
-            Some((_, last)) if *last + 1 == status => *last = status,
-            _ => ranges.push((status, status)),
-        }
-    }
-    ranges
-}
 
 #[test]
 fn envelopes() -> anyhow::Result<()> {
@@ -88,7 +48,8 @@ fn envelopes() -> anyhow::Result<()> {
 
 fn responses() -> Vec<Value> {
     let own = ["x-charge", "idempotency-status", "holdfast-replay-unavailable", "repeatability-result"];
-    let every: Vec<_> = STORED_HEADERS.iter().chain(&NEVER_STORED).chain(&own).map(|name| (*name, "1")).collect();
+    let usual = ["content-type", "location", "operation-location", "content-security-policy", "www-authenticate"];
+    let every: Vec<_> = usual.iter().chain(&NEVER_STORED).chain(&own).map(|name| (*name, "1")).collect();
     let repeated = [("link", "</b>"), ("content-disposition", "attachment; filename=caf\u{e9}"), ("link", "</a>")];
     let (default, named) = (json!({ "severity": "high" }), json!({ "severity": "high", "headers": ["x-charge"] }));
     let cases = [

@@ -117,7 +117,16 @@ fn responses() -> Vec<Value> {
         let key = read_key(&header_map(&[(name.as_str(), "\"k\"")]), &name).ok().flatten().expect("valid key");
         for (status, expires_at_unix_ms, epoch, unavailable) in variants {
             let mut headers = header_map(&before);
-            ResponseHeaders { status, key: &key, profile, expires_at_unix_ms, epoch, unavailable }.write(&mut headers);
+            ResponseHeaders {
+                status,
+                key: &key,
+                profile,
+                expires_at_unix_ms,
+                epoch,
+                unavailable,
+                is_outcome_unknown: false,
+            }
+            .write(&mut headers);
             cases.push(json!({
                 "profile": profile.as_str(),
                 "status": status.as_str(),

@@ -30,6 +30,7 @@ impl ReserveAnswer {
                 fencing_token: fencing_text(replay.fencing?),
             },
             Outcome::Mismatch(_) => Self::Mismatch,
+            Outcome::OtherCaller(_) => Self::OtherCaller,
             Outcome::InProgress(in_progress) => Self::InProgress { retry_after_ms: in_progress.retry_after_ms },
             Outcome::OutcomeUnknown(unknown) => {
                 Self::OutcomeUnknown { attempt: unknown.attempt, checkpoint: unknown.checkpoint.map(checkpoint) }
@@ -56,6 +57,7 @@ impl PeekAnswer {
                 fencing_token: fencing_text(replay.fencing?),
             },
             Outcome::Mismatch(_) => Self::Mismatch,
+            Outcome::OtherCaller(_) => Self::OtherCaller,
             Outcome::InUse(_) => Self::InUse,
             Outcome::Unused(v1::Unused { confirmed, healthy, released }) => {
                 Self::Unused { confirmed, healthy, released }
@@ -169,6 +171,7 @@ fn granted(grant: v1::Granted) -> Option<Granted> {
         checkpoint: grant.checkpoint.map(checkpoint),
         possible_duplicate: grant.possible_duplicate,
         repeated: grant.repeated,
+        holds: grant.holds,
     })
 }
 

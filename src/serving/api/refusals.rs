@@ -1,0 +1,117 @@
+//! Keeps a response that is final only for the credentials that got it: a 401, 402 or 403.
+//!
+//! Such a status may be a provider's, passed on after a charge, so the same credentials must not run again. But a fresh
+//! token has to run under the same key, and the answer of a key never changes. So the key is released, and the response
+//! completes a second key, which is derived from the key and the caller.
+
+use std::time::Duration;
+
+use holdfast_client::proto::v1;
+use holdfast_client::proto::v1::reserve_response::Outcome;
+
+use super::error::ApiError;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{CallerDigest, FingerprintMethod, IdempotencyKey, Nonce, RecordKey};
+use crate::region::calls::{CompleteCall, Envelope, GrantCall, LookupCall, ReleaseCall, ReserveCall};
+use crate::region::failure::{CallError, Failure};
+use crate::router::Router;
+use crate::rules::policy::response_filter::COOKIE_HEADERS;
+
+/// A response, and the caller for whom it is final.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    pub(super) envelope: Envelope,
+    pub(super) caller: CallerDigest,
+}
+
+/// Releases a grant. A refusal is stored first, or a retry that waits for the key would run.
+pub(super) async fn release(
+    router: &Router,
+    call: ReleaseCall,
+    refusal: Option<Refusal>,
+    until: Monotonic,
+) -> Result<v1::ReleaseResponse, ApiError> {
+    if let Some(refusal) = refusal {
+        Box::pin(store(router, &call.0, refusal, until)).await?;
+    }
+    Ok(router.call(&call, until).await?)
+}
+
+/// Looks for an earlier refusal of a caller who has just been granted the key. If there is one, the grant is released, and
+/// the returned outcome takes its place.
+pub(super) async fn recall(
+    router: &Router,
+    grant: GrantCall,
+    caller: CallerDigest,
+    until: Monotonic,
+) -> Result<Option<Outcome>, ApiError> {
+    // The grant is also released if the lookup fails: nobody would execute it, and its key would be held.
+    let Some(found) = find(router, &grant, caller, until).await.transpose() else { return Ok(None) };
+    router.call(&ReleaseCall(grant), until).await.map_err(into_indefinite)?;
+    found.map(Some)
+}
+
+async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Monotonic) -> Result<(), ApiError> {
+    let Refusal { mut envelope, caller } = refusal;
+    // The refusal is read by a lookup, which hides cookies.
+    envelope.headers.retain(|(name, _)| !COOKIE_HEADERS.contains(&name.as_str()));
+    let claims = router.region().keys().verify_token(&grant.key, &grant.token, until).await?;
+    let reserve = ReserveCall {
+        key: key_of_refusal(&grant.key, caller),
+        endpoint: claims.endpoint,
+        path: None,
+        fingerprint: FingerprintMethod::OPAQUE.fingerprint(claims.fingerprint.digest),
+        caller: None,
+        is_shared: true,
+        is_repeatable: true,
+        // The same in a resend of the Release, which then gets the same grant.
+        nonce: claims.nonce.or_else(|| Nonce::parse(&caller.0).ok()),
+        lease_ms: None,
+        wait: Duration::ZERO,
+        received: clock::monotonic(),
+        seen_position: None,
+        client_version: String::new(),
+        is_region_unreachable: false,
+        only_compares: false,
+    };
+    let (key, token) = match router.call(&reserve, until).await?.outcome {
+        Some(Outcome::Granted(granted)) => (reserve.key, granted.token),
+        Some(Outcome::Replay(_)) => return Ok(()),
+        // There is no room for a second key, so the response becomes final for every caller.
+        _ => (grant.key.clone(), grant.token.clone()),
+    };
+    router.call(&CompleteCall { key, token, envelope, retention_ms: None }, until).await?;
+    Ok(())
+}
+
+async fn find(
+    router: &Router,
+    grant: &GrantCall,
+    caller: CallerDigest,
+    until: Monotonic,
+) -> Result<Option<Outcome>, ApiError> {
+    let record = match router.call(&LookupCall(key_of_refusal(&grant.key, caller)), until).await {
+        // For days after a restore, every absent key has this answer. The grant is flagged then.
+        Err(CallError { failure: Failure::GrantUnknown, .. }) => None,
+        found => found?.record,
+    };
+    let Some(record) = record.filter(|record| record.envelope.is_some()) else { return Ok(None) };
+    let claims = router.region().keys().verify_token(&grant.key, &grant.token, until).await?;
+    let v1::Record { fingerprint, envelope, completed_at_unix_ms, expires_at_unix_ms, fencing, .. } = record;
+    Ok(Some(match *fingerprint == *claims.fingerprint.digest {
+        true => Outcome::Replay(v1::Replay { envelope, completed_at_unix_ms, expires_at_unix_ms, fencing }),
+        false => Outcome::Mismatch(v1::Mismatch {}),
+    }))
+}
+
+/// The key keeps its scope, so that an erasure of the scope covers the refusal.
+fn key_of_refusal(refused: &RecordKey, caller: CallerDigest) -> RecordKey {
+    let child = refused.key.child(&format!("refusal {:032x}", u128::from_be_bytes(caller.0)));
+    let scoped = refused.key.scope_prefix().and_then(|scope| IdempotencyKey::parse(&format!("{scope}{child}")).ok());
+    RecordKey { tenant: refused.tenant.clone(), key: scoped.unwrap_or(child) }
+}
+
+/// The Reserve has made a grant, so its failure must not say that nothing was done.
+fn into_indefinite(error: CallError) -> CallError {
+    CallError { failure: error.failure.into_indefinite(), ..error }
+}

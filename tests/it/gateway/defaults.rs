@@ -1,0 +1,58 @@
+//! What a gateway without settings does beyond the conformance suite: with its data, and with the names of endpoints.
+
+use std::process::Command;
+
+use anyhow::ensure;
+
+use super::code;
+use super::process::Gateway;
+use super::upstream::Upstream;
+use crate::harness::{self, TestFolder};
+use crate::http;
+use crate::markers::files_with;
+use crate::released_clusters::{archive_of, unpack};
+
+#[test]
+fn an_embedded_store_needs_a_data_directory() -> anyhow::Result<()> {
+    let flags = ["gateway", "--embedded", "--upstream", "http://127.0.0.1:9"];
+    let run = Command::new(harness::binary()?).args(flags).env_remove("HOLDFAST_GATEWAY_CONFIG").output()?;
+    ensure!(run.status.code() == Some(2) && String::from_utf8_lossy(&run.stderr).contains("add --data-dir"), "{run:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_embedded_store_of_the_last_release_keeps_callers_apart() -> anyhow::Result<()> {
+    let (place, upstream) = (unpack(&archive_of("0.9.0"))?, Upstream::counting().await?);
+    let data = format!("--data-dir={}", place.data().display());
+    let gateway = Gateway::embedded(&place, upstream.address, &[&data]).await?;
+    let send = async |token| gateway.send("POST /pay", &["idempotency-key: k", token], "{}").await;
+    ensure!(send("authorization: ada").await?.status == 201);
+    ensure!(code(&send("authorization: bob").await?) == "other-caller");
+    ensure!(send("authorization: ada").await?.status == 201 && upstream.effects() == 1);
+    gateway.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_data_in_a_path_reaches_neither_metrics_nor_the_disk() -> anyhow::Result<()> {
+    const SECRETS: [&str; 2] = ["Zk3vQ9xLp2RmT7aB", "ada@example.com"];
+    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+    let data = format!("--data-dir={}", place.data().display());
+    let gateway = Gateway::embedded(&place, upstream.address, &[&data]).await?;
+    for (number, secret) in SECRETS.iter().enumerate() {
+        for status in ["executed", "replayed"] {
+            let key = format!("idempotency-key: k{number}");
+            let response = gateway.send(&format!("POST /invite/{secret}"), &[&key], "{}").await?;
+            ensure!(response.header("idempotency-status") == Some(status), "{response:?}");
+        }
+    }
+    let metrics = String::from_utf8(http::get(gateway.admin, "/metrics").await?.body.to_vec())?;
+    ensure!(
+        metrics.contains("POST /invite/{id}") && !SECRETS.iter().any(|secret| metrics.contains(secret)),
+        "{metrics}"
+    );
+    gateway.stop().await?;
+    ensure!(!files_with(place.data(), ["POST /invite/{id}".to_owned()])?.is_empty(), "the search finds names");
+    let found = files_with(place.data(), SECRETS.map(str::to_owned))?;
+    ensure!(found.is_empty(), "{found}");
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! What 0.9.0 has left behind: killed nodes whose logs are not applied yet, three regions, and a backup.
+//!
+//! Each has the keys of [`check_keys`], of the tenant `shop` under a critical policy. All but the backup also have them
+//! with the prefix `later-`: in the regions, those were reserved in `us`.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::ensure;
+use base64::Engine as _;
+use serde_json::{Value, json};
+
+use crate::harness::{self, NodeCommand, TestFolder};
+use crate::http;
+use crate::key_calls::AGREEMENT_TIMEOUT;
+use crate::personal_data::ctl;
+
+pub(crate) fn archive_of(name: &str) -> PathBuf {
+    Path::new(crate::REPOSITORY).join(format!("tests/released/{name}.tar.gz"))
+}
+
+/// Returns a new place whose data directory has the content of the archive.
+pub(crate) fn unpack(archive: &Path) -> anyhow::Result<TestFolder> {
+    let place = TestFolder::new()?;
+    std::fs::create_dir_all(place.data())?;
+    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(place.data()).status()?;
+    ensure!(unpacked.success(), "tar cannot unpack {}", archive.display());
+    Ok(place)
+}
+
+/// Reserves as a client of this release does, with a caller. Waits until the node can answer.
+async fn reserve(node: SocketAddr, key: &str) -> anyhow::Result<Value> {
+    let caller = "07".repeat(16);
+    let call =
+        json!({"tenant": "shop", "key": key, "endpoint": "pay", "fingerprint": "aa", "caller": caller, "nonce": "01"});
+    harness::until(key, AGREEMENT_TIMEOUT, async || {
+        let response = http::post(node, "/v1/reserve", &call).await.ok().filter(|response| response.status == 200);
+        let answer = response.map(|response| response.json()).transpose()?;
+        Ok(answer.filter(|answer| answer["outcome"] != "in_doubt"))
+    })
+    .await
+}
+
+async fn check_keys(node: SocketAddr, prefix: &str) -> anyhow::Result<()> {
+    for key in (0..8).map(|number| format!("{prefix}done-{number}")) {
+        let answer = reserve(node, &key).await?;
+        let body = base64::prelude::BASE64_STANDARD.encode(format!("charged {key}"));
+        ensure!(answer.pointer("/envelope/body_base64") == Some(&json!(body)), "{key}: {answer}");
+    }
+    for (key, outcome) in [("unknown", "outcome_unknown"), ("released", "granted")] {
+        let answer = reserve(node, &format!("{prefix}{key}")).await?;
+        ensure!(answer.get("outcome") == Some(&json!(outcome)), "{prefix}{key}: {answer}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_node_of_0_9_0_has_all_its_keys_before_and_after_the_upgrade() -> anyhow::Result<()> {
+    for version in [10, 16] {
+        let place = unpack(&archive_of(&format!("0.9.0-killed-{version}")))?;
+        let mut node = place.start().run().await?;
+        ensure!(ctl(&node, "upgrade", 0)?.contains(&format!("active version: {version}")));
+        check_keys(node.address(), "later-").await?;
+        ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
+        node.kill()?;
+        let node = place.start().run().await?;
+        check_keys(node.address(), "").await?;
+        node.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killed_regions_of_0_9_0_have_all_their_keys_before_and_after_the_upgrade() -> anyhow::Result<()> {
+    let place = unpack(&archive_of("0.9.0-regions"))?;
+    let mut starting = Vec::new();
+    for id in 1..=3 {
+        // The data has these addresses, which no other test uses.
+        let command = NodeCommand::member(&place.data().join(id.to_string()), ([127, 90, 0, id], 7400).into());
+        starting.push(command.flag("--region-file", place.data().join("regions.toml").display()).flag("--node-id", id));
+    }
+    let nodes = futures_util::future::try_join_all(starting.iter().map(NodeCommand::run)).await?;
+    let [eu, _, ap] = &nodes[..] else { unreachable!("three nodes have started") };
+    check_keys(ap.address(), "later-").await?;
+    harness::until("the upgrade is finished", AGREEMENT_TIMEOUT, async || {
+        Ok(ctl(eu, "upgrade finish --actor ada --reason test", 0).ok())
+    })
+    .await?;
+    check_keys(ap.address(), "").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_0_9_0_is_restored() -> anyhow::Result<()> {
+    let (backup, place) = (unpack(&archive_of("0.9.0-backup"))?, TestFolder::new()?);
+    let mut restore = Command::new(harness::binary()?);
+    restore.args(["restore", "--actor", "ada", "--reason", "test", "--from"]).arg(backup.data().join("backup.tar"));
+    let restored = restore.arg("--data-dir").arg(place.data()).output()?;
+    ensure!(restored.status.success(), "{restored:?}");
+    let node = place.start().run().await?;
+    check_keys(node.address(), "").await?;
+    ensure!(reserve(node.address(), "later-done-0").await?["possible_duplicate"] == true);
+    node.stop().await
+}
