@@ -23,7 +23,7 @@ class Service:
         self.name = name
         #: The executions of each key. One that is unprotected is `None`.
         self.executions = collections.defaultdict[str, list[Object | None]](list)
-        #: The handler of such a key waits for the status of its response. Others return 201 at once.
+        #: The handler of such a key waits for its status, and adds `Retry-After` to a 429. Others return 201 at once.
         self.statuses: dict[str, asyncio.Future[int]] = {}
         #: The handler of such a key stores a checkpoint with this name.
         self.checkpoints: dict[str, str] = {}
@@ -43,20 +43,18 @@ class Service:
         stack.callback((await self._ledger.start()).close)
         await self.server.start()
 
-    async def order(
-        self, key: str | None = None, policy: str = "long", body: Object | None = None, method: str = "POST"
-    ) -> str:
+    async def order(self, key: str | None = None, policy: str = "long", body: Object | None = None) -> str:
         """Returns the status of the response, with its `Idempotency-Status` if it has one."""
         key = key or secrets.token_hex()
         headers = [*wire.JSON, ("idempotency-key", key), ("conformance-case", key)]
-        request = wire.Request(method, f"/plain/{policy}", headers=headers, body=json.dumps(body or {}).encode())
+        request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=json.dumps(body or {}).encode())
         response = await wire.send(self.server.port, request)
         return f"{response.status} {response.header('idempotency-status') or ''}".strip()
 
-    async def order_without_key(self, policy: str, mount: str = "plain", method: str = "POST") -> int | None:
+    async def order_without_key(self, policy: str, mount: str = "plain") -> int | None:
         """Returns the status of the response."""
         headers = [*wire.JSON, ("conformance-case", "no-key")]
-        request = wire.Request(method, f"/{mount}/{policy}", headers=headers, body=b"{}")
+        request = wire.Request("POST", f"/{mount}/{policy}", headers=headers, body=b"{}")
         return (await wire.send(self.server.port, request)).status
 
     async def observe(self, report: Object) -> Object:
@@ -68,7 +66,8 @@ class Service:
         key = report["case"]
         self.executions[key].append(report["execution"])
         status = await self.statuses[key] if key in self.statuses else 201
-        script: Object = {"status": status, "headers": [], "body_base64": ""}
+        headers = [["retry-after", "1"]] if status == 429 else []
+        script: Object = {"status": status, "headers": headers, "body_base64": ""}
         if key in self.checkpoints:
             script["checkpoint"] = {"name": self.checkpoints[key], "data": ""}
         return script

@@ -80,14 +80,14 @@ class Clients(unittest.IsolatedAsyncioTestCase):
 
         self.assertTrue(await eventually(has_state, LIMIT_S), f"{key} is not {state}")
 
-    async def begin_order(self, shop: Shop, key: str) -> asyncio.Task[str]:
+    async def begin_order(self, shop: Shop, key: str, policy: str = "long") -> asyncio.Task[str]:
         """Returns when the handler runs. It waits for its status."""
 
         async def has_begun() -> bool:
             return bool(shop.executions[key])
 
         shop.statuses[key] = asyncio.Future()
-        order = asyncio.create_task(shop.order(key))
+        order = asyncio.create_task(shop.order(key, policy))
         self.assertTrue(await eventually(has_begun, LIMIT_S))
         return order
 
@@ -121,7 +121,6 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.start([node], is_one_region=True)
         await self.in_all(self.forgotten_connections_cost_one_time_limit)
         await self.in_all(self.every_order_ran_once)
-        await self.in_all(self.a_key_on_an_unprotected_write_is_logged_once)
         # One after the other, because all relays share one event loop and one node. On a busy machine these would limit
         # the calls in place of `Processor`, and fall silent for a time limit, which is an outage.
         for shop in self.shops:
@@ -231,20 +230,6 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             shop.near.node_port = node_port
         await self.orders_use_the_own_region(shop)
 
-    async def a_key_on_an_unprotected_write_is_logged_once(self, shop: Shop) -> None:
-        async def warnings() -> int:
-            return shop.server.processes[shop.server.port].log.read_text().count("its method is not protected")
-
-        async def is_logged() -> bool:
-            return await warnings() > 0
-
-        await shop.order(method="GET")
-        await shop.order_without_key("long", method="PUT")
-        self.assertEqual(await warnings(), 0)
-        self.assertEqual([await shop.order(method=method) for method in ("PUT", "DELETE")], ["201"] * 2)
-        self.assertTrue(await eventually(is_logged, LIMIT_S))
-        self.assertEqual(await warnings(), 1)
-
     async def forgotten_connections_cost_one_time_limit(self, shop: Shop) -> None:
         # A client with a pool gets several idle connections to each address.
         await asyncio.gather(*(shop.order() for _ in range(24)))
@@ -293,7 +278,8 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         unprotected, running, unsent, failed, new = (f"trapped-{shop.name}-{name}" for name in names)
         self.assertEqual(await shop.order(policy="medium"), EXECUTED)
         self.assertEqual(await shop.order(policy="long-hold"), EXECUTED)
-        running_order, failed_order = await self.begin_order(shop, running), await self.begin_order(shop, failed)
+        running_order = await self.begin_order(shop, running)
+        failed_order = await self.begin_order(shop, failed, "long-regrant")
         shop.statuses.pop(failed).set_result(500)
         await failed_order
         await self.state_becomes(failed, "lapsed")
@@ -310,7 +296,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         shop.near.on_trap = lambda: lose(shop.near)
         self.assertEqual(await shop.order(unprotected, "medium"), "201 unprotected")
         shop.near.on_trap, shop.near.node_port, shop.far.node_port = None, near_port, far_port
-        for key, policy in ((running, "long"), (unsent, "long"), (failed, "long"), (new, "long-hold")):
+        for key, policy in ((running, "long"), (unsent, "long"), (failed, "long-regrant"), (new, "long-hold")):
             self.assertEqual(await shop.order(key, policy), "503")
         for key in (unprotected, running, failed, new):
             shop.near.deliver(key)
@@ -319,7 +305,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
 
         await self.state_becomes(new, "released")
         await self.state_becomes(failed, "lapsed")
-        self.assertEqual([await shop.order(new, "long-hold"), await shop.order(failed)], [EXECUTED] * 2)
+        self.assertEqual([await shop.order(new, "long-hold"), await shop.order(failed, "long-regrant")], [EXECUTED] * 2)
         flags = [[each and each["possible_duplicate"] for each in shop.executions[key]] for key in (new, failed)]
         self.assertEqual(flags, [[False], [False, True]])
 

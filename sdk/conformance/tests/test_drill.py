@@ -154,11 +154,18 @@ class Drill(unittest.IsolatedAsyncioTestCase):
                 self.assertIn({"policy": "pay", "endpoint": "POST /v1/refund"}, report.document["untried"])
 
     async def test_a_correct_gateway_passes_with_the_profile_oasis_and_before_a_public_service(self) -> None:
-        port = await self.gateway('endpoint_by_path = true\nprofile = "oasis"')
+        port = await self.gateway('endpoint_by_path = true\nprofile = "oasis"\nshared_keys = true')
         report = await self.drill("public", port, "POST /v1/payouts", "--yes", *self.asking)
         self.assertEqual(report.exit, 0, report.printed)
         self.assertEqual(report.steps("skipped"), ["hang-up", "no-auth", "second"])
         self.assertIn("a crash", report.document["not_tried"])
+
+    async def test_a_service_with_its_own_login_passes_behind_a_gateway_without_settings(self) -> None:
+        port = await self.gateway("")
+        for request in ("POST /v1/charges", "PUT /v1/cards/7"):
+            report = await self.drill("authenticates", port, request, "--yes")
+            self.assertEqual(report.exit, 0, report.printed)
+            self.assertIn("no-auth", report.steps("passed"))
 
     async def test_a_login_page_in_front_of_the_gateway_is_no_second_execution(self) -> None:
         port = await self.balancer(await self.gateway(""), lambda request: not request.header("authorization"))
@@ -167,7 +174,8 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         self.assertIn("no-auth", report.steps("skipped"))
 
     async def test_a_required_header_that_is_named_like_a_credential_fails_nothing(self) -> None:
-        report = await self.drill("public with a required header", await self.gateway(""), "POST /v1/payouts", "--yes")
+        port = await self.gateway("shared_keys = true")
+        report = await self.drill("public with a required header", port, "POST /v1/payouts", "--yes")
         self.assertEqual(report.exit, 0, report.printed)
         self.assertIn("only called invalid", report.printed)
 
@@ -177,11 +185,11 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         numbers = itertools.count(1)
         leaking = await self.balancer(named, lambda _: next(numbers) == 12)
         lax = await self.gateway('endpoint_by_path = true\nstage = "optional"')
-        one, other = await self.gateway("", "--embedded"), await self.gateway("", "--embedded")
+        one, other = [await self.gateway("", "--embedded", "--data-dir", f"{self.folder}/{n}.data") for n in "ab"]
+        shared = await self.gateway("endpoint_by_path = true\nshared_keys = true")
         proxy, asking = await self.proxy_that_drops_the_key(named), self.asking
         second, charge = ["--second", f"http://{wire.HOST}:{other}"], "POST /v1/charges"
         cases: list[tuple[str, int, str, list[str], int, str, str]] = [
-            ("method", named, "PUT /v1/cards/7", [], 1, "replay", "`protect`"),
             ("misspelt", named, "POST /v1/refunds", asking, 1, "policy", "lists POST /v1/refund, which no request"),
             ("hidden", catch_all, charge, asking, 1, "policy", "catch-all route"),
             ("dropped", proxy, charge, [], 1, "replay", "a proxy drops the header"),
@@ -189,7 +197,7 @@ class Drill(unittest.IsolatedAsyncioTestCase):
             ("embedded", one, charge, second, 1, "second", "embedded store"),
             ("lower stage", lax, "POST /v1/payouts", asking, 1, "no-key", "another stage"),
             ("slow and cancelled", named, charge, [], 1, "hang-up", "cancels the handler"),
-            ("authenticates", named, charge, [], 1, "no-auth", "GOT THE STORED RESPONSE"),
+            ("authenticates", shared, charge, [], 1, "no-auth", "GOT THE STORED RESPONSE"),
             ("slow and bypassed", leaking, charge, [], 1, "hang-up", "no gateway or middleware"),
             ("another store", one, charge, asking, 2, "policy", "does not have the key"),
             ("401", named, charge, [], 2, "replay", "valid credentials"),
@@ -202,7 +210,7 @@ class Drill(unittest.IsolatedAsyncioTestCase):
                 steps = report.steps("failed" if code == 1 else "not-judged")
                 self.assertEqual((report.exit, steps), (code, [step]), report.printed)
                 self.assertIn(cause, report.printed)
-        self.assertEqual([self.effects[case] for case in ("method", "307", "500")], [1, 1, 1])
+        self.assertEqual([self.effects[case] for case in ("307", "500")], [1, 1])
 
         report = await self.drill("no consent", named, charge)
         self.assertEqual((report.exit, self.effects["no consent"]), (2, 0))
