@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	callerBytes = 16
+	credentialsBytes, hostBytes = 12, 4
 	// Callers choose the names of headers, so only this many kinds are remembered.
 	maxKnownHeaders = 1024
 )
@@ -29,16 +29,18 @@ var (
 	neutralPrefixes = strings.Fields("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-")
 	secretWords     = strings.Fields(`assertion cookie credential credentials hmac jwt login oidc pass passcode password payment
 		pin secret session sessionid sig signature`)
-	identityWords = strings.Fields("account cert customer email groups identity org organization principal subject tenant user username")
-	neutralWords  = strings.Fields(`accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront
+	identityWords = strings.Fields(`account cert clientcert consumer customer email groups identity mtls org organization
+		principal subject tenant uid user userid username`)
+	neutralWords = strings.Fields(`accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront
 		connection content correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge encoding
 		envoy expect fastly fly forwarded geo grpc heroku host http2 if instana invocation ip keep kong language locale max
 		newrelic nonce origin original path port pragma prefer priority proto protocol proxy purpose queue range referer region
 		request requested requestid retries retry rndr save scheme sentry span stainless sw8 te telemetry time timeout timestamp
 		trace traceid traceparent tracestate trailer transfer upgrade uri url varnish version via`)
 	// Scripts and balancers change the cookies with these prefixes between a request and its retry.
-	analyticsCookies = strings.Fields(`AMP_ AWSALB OptanonConsent __cf_bm __hs __stripe_ __utm _cfuvid _clck _clsk _dd_s _fbc _fbp
-		_ga _gcl_ _gid _hj _pk_ _tt _uet ajs_ amp_ hubspotutk mp_ ph_`)
+	analyticsCookies = strings.Fields(`AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid=
+		_clck= _clsk= _dd_s= _fbc= _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses.
+		_ttp= _uetsid= _uetvid= ajs_ hubspotutk= ph_phc_`)
 
 	knownKinds     sync.Map
 	knownKindCount atomic.Int32
@@ -46,8 +48,9 @@ var (
 
 // callerDigest identifies who has sent a request, without its credentials leaving the service.
 func callerDigest(key, host, credentials string) []byte {
-	digest := sha256.Sum256([]byte("holdfast caller v1\x00" + key + "\x00" + host + credentials))
-	return digest[:callerBytes]
+	digest := sha256.Sum256([]byte("holdfast caller v1\x00" + key + credentials))
+	ofHost := sha256.Sum256([]byte(host))
+	return append(digest[:credentialsBytes], ofHost[:hostBytes]...)
 }
 
 // hostNameOf returns "" for an IP address and for localhost, which name an instance and not a service.

@@ -387,6 +387,19 @@ pub struct Fingerprint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallerDigest(pub [u8; 16]);
 
+impl CallerDigest {
+    /// The first 12 bytes, which cover the key and the credentials.
+    pub(crate) const fn of_credentials(self) -> u128 {
+        u128::from_be_bytes(self.0) >> u32::BITS
+    }
+
+    /// The last 4 bytes, which cover the host name.
+    pub(crate) const fn of_host(self) -> [u8; 4] {
+        let [.., a, b, c, d] = self.0;
+        [a, b, c, d]
+    }
+}
+
 impl Fingerprint {
     /// How it was taken.
     #[must_use]

@@ -203,8 +203,8 @@ impl<S: Clone> Outgoing<S> {
         if is_in_execution {
             self.shared.random_key_warning.call_once(|| {
                 tracing::warn!(
-                    "a call of a protected request got a random key, so the next attempt would repeat its effect: use \
-                     send_step"
+                    "a call of a protected request got a random key, so a retry that is allowed to run would repeat its \
+                     effect: use send_step"
                 );
             });
         }

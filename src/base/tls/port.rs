@@ -44,13 +44,15 @@ pub struct Remote {
     pub address: SocketAddr,
     /// The DNS names, in lowercase, and the URIs of its verified certificate. Empty if it has none.
     pub certificate_names: Vec<String>,
+    /// The subject of that certificate. `None` if it has none.
+    pub certificate_subject: Option<String>,
     /// Whether the connection is encrypted.
     pub is_tls: bool,
 }
 
 impl Remote {
     pub(crate) fn plaintext(address: SocketAddr) -> Self {
-        Self { address, certificate_names: Vec::new(), is_tls: false }
+        Self { address, certificate_names: Vec::new(), certificate_subject: None, is_tls: false }
     }
 }
 
@@ -210,7 +212,9 @@ impl EnabledTls {
         match ended {
             Ok(stream) => {
                 let certificate_names = certificate.map(|certificate| certificate.names.clone()).unwrap_or_default();
-                Some((Stream::Other(Box::new(stream)), Remote { address, certificate_names, is_tls: true }))
+                let certificate_subject = certificate.map(|certificate| certificate.subject.clone());
+                let remote = Remote { address, certificate_names, certificate_subject, is_tls: true };
+                Some((Stream::Other(Box::new(stream)), remote))
             }
             Err((error, stream)) => {
                 self.refuse(address, certificate, &refusals::incoming_reason(&error));

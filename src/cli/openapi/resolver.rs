@@ -92,10 +92,6 @@ impl<'a> Resolver<'a> {
 }
 
 impl Resolved {
-    pub(super) const fn is_external(&self) -> bool {
-        self.external.is_some()
-    }
-
     /// The value that can stand in the document in place of the reference.
     ///
     /// # Errors

@@ -106,7 +106,7 @@ fn is_past_horizon(context: &KeyContext) -> bool {
 enum Comparison {
     Same,
     Other,
-    /// Whatever the request is, it must not get the response, nor the checkpoint.
+    /// Whatever the request is, it must neither run nor get the response.
     OtherCaller,
     /// Unknown until the fingerprint is computed with the method of the grant.
     OtherMethod(FingerprintMethod),

@@ -2,12 +2,14 @@
 //!
 //! Such a status may be a provider's, passed on after a charge, so the same credentials must not run again. But a fresh
 //! token has to run under the same key, and the answer of a key never changes. So the key is released, and the response
-//! completes a second key, which is derived from the key and the caller.
+//! completes a second key, which is derived from the key and the credentials. The host name is not
+//! part of it, or a retry in another region would run.
 
 use std::time::Duration;
 
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::reserve_response::Outcome;
+use sha2::{Digest as _, Sha256};
 
 use super::error::ApiError;
 use crate::base::clock::{self, Monotonic};
@@ -22,6 +24,14 @@ use crate::rules::policy::response_filter::COOKIE_HEADERS;
 pub(super) struct Refusal {
     pub(super) envelope: Envelope,
     pub(super) caller: CallerDigest,
+}
+
+/// The sender of a Reserve.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Asker {
+    pub(super) caller: CallerDigest,
+    /// Its key belongs to no host name.
+    pub(super) is_shared: bool,
 }
 
 /// Releases a grant. A refusal is stored first, or a retry that waits for the key would run.
@@ -42,11 +52,11 @@ pub(super) async fn release(
 pub(super) async fn recall(
     router: &Router,
     grant: GrantCall,
-    caller: CallerDigest,
+    asker: Asker,
     until: Monotonic,
 ) -> Result<Option<Outcome>, ApiError> {
     // The grant is also released if the lookup fails: nobody would execute it, and its key would be held.
-    let Some(found) = find(router, &grant, caller, until).await.transpose() else { return Ok(None) };
+    let Some(found) = find(router, &grant, asker, until).await.transpose() else { return Ok(None) };
     router.call(&ReleaseCall(grant), until).await.map_err(into_indefinite)?;
     found.map(Some)
 }
@@ -60,7 +70,8 @@ async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Mono
         key: key_of_refusal(&grant.key, caller),
         endpoint: claims.endpoint,
         path: None,
-        fingerprint: FingerprintMethod::OPAQUE.fingerprint(claims.fingerprint.digest),
+        fingerprint: FingerprintMethod::OPAQUE
+            .fingerprint(fingerprint_of_refusal(&claims.fingerprint.digest, caller).into()),
         caller: None,
         is_shared: true,
         is_repeatable: true,
@@ -87,7 +98,7 @@ async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Mono
 async fn find(
     router: &Router,
     grant: &GrantCall,
-    caller: CallerDigest,
+    Asker { caller, is_shared }: Asker,
     until: Monotonic,
 ) -> Result<Option<Outcome>, ApiError> {
     let record = match router.call(&LookupCall(key_of_refusal(&grant.key, caller)), until).await {
@@ -98,15 +109,23 @@ async fn find(
     let Some(record) = record.filter(|record| record.envelope.is_some()) else { return Ok(None) };
     let claims = router.region().keys().verify_token(&grant.key, &grant.token, until).await?;
     let v1::Record { fingerprint, envelope, completed_at_unix_ms, expires_at_unix_ms, fencing, .. } = record;
-    Ok(Some(match *fingerprint == *claims.fingerprint.digest {
-        true => Outcome::Replay(v1::Replay { envelope, completed_at_unix_ms, expires_at_unix_ms, fencing }),
-        false => Outcome::Mismatch(v1::Mismatch {}),
+    Ok(Some(if !is_shared && !fingerprint.ends_with(&caller.of_host()) {
+        Outcome::OtherCaller(v1::OtherCaller {})
+    } else if fingerprint.starts_with(&Sha256::digest(&claims.fingerprint.digest)) {
+        Outcome::Replay(v1::Replay { envelope, completed_at_unix_ms, expires_at_unix_ms, fencing })
+    } else {
+        Outcome::Mismatch(v1::Mismatch {})
     }))
+}
+
+/// The digest of the request, then that of the host name.
+fn fingerprint_of_refusal(request: &[u8], caller: CallerDigest) -> Vec<u8> {
+    Sha256::digest(request).into_iter().chain(caller.of_host()).collect()
 }
 
 /// The key keeps its scope, so that an erasure of the scope covers the refusal.
 fn key_of_refusal(refused: &RecordKey, caller: CallerDigest) -> RecordKey {
-    let child = refused.key.child(&format!("refusal {:032x}", u128::from_be_bytes(caller.0)));
+    let child = refused.key.child(&format!("refusal {:024x}", caller.of_credentials()));
     let scoped = refused.key.scope_prefix().and_then(|scope| IdempotencyKey::parse(&format!("{scope}{child}")).ok());
     RecordKey { tenant: refused.tenant.clone(), key: scoped.unwrap_or(child) }
 }

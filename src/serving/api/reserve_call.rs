@@ -54,7 +54,7 @@ pub(super) async fn reserve(
     if let Some(name) = router.region().config().stored_name(Some(&call.key.tenant), &sent_name) {
         call.endpoint = name;
     }
-    let asker = call.caller.map(|caller| (call.key.clone(), caller));
+    let asker = call.caller.map(|caller| (call.key.clone(), refusals::Asker { caller, is_shared: call.is_shared }));
     let response = match request {
         None => reserve_with_digest(router, call, until).await?,
         Some(request) => {
@@ -62,9 +62,9 @@ pub(super) async fn reserve(
         }
     };
     match (asker, &response.outcome) {
-        (Some((key, caller)), Some(Outcome::Granted(grant))) if grant.attempt > 1 => {
+        (Some((key, asker)), Some(Outcome::Granted(grant))) if grant.attempt > 1 => {
             let grant = GrantCall { key, token: grant.token.clone() };
-            let refused = Box::pin(refusals::recall(router, grant, caller, until)).await?;
+            let refused = Box::pin(refusals::recall(router, grant, asker, until)).await?;
             Ok(v1::ReserveResponse { outcome: refused.or(response.outcome), ..response })
         }
         _ => Ok(response),

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, Once, PoisonError};
 
 use holdfast_client::http::{Disposition, Refusal, grpc, product};
+use holdfast_client::layer::ClientCertificate;
 use holdfast_client::layer::{IdempotencyLayer, UpstreamRetries, Verdict};
 use holdfast_client::trace::{TRACEPARENT, TraceContext};
 use http::{Method, Request, Response, Version};
@@ -63,6 +64,7 @@ pub(super) struct Handler {
     pub(super) state: Arc<GatewayState>,
     pub(super) peer: IpAddr,
     pub(super) is_tls: bool,
+    pub(super) certificate: Option<ClientCertificate>,
 }
 
 impl Service<Request<Incoming>> for Handler {
@@ -77,7 +79,7 @@ impl Service<Request<Incoming>> for Handler {
 }
 
 async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<AnyBody> {
-    let Handler { state: shared, peer, is_tls } = handler;
+    let Handler { state: shared, peer, is_tls, certificate } = handler;
     if header_filter::is_server_check(request.method(), request.version(), request.uri(), request.headers()) {
         // The request checks the gateway itself. It is not forwarded, because a healthy service may refuse this method.
         return Response::new(body::empty());
@@ -116,6 +118,9 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
     let _running = shared.running.as_ref().map(RunningRequests::enter);
     request.extensions_mut().insert(Arc::clone(&context));
     request.extensions_mut().insert(UpstreamRetries::default());
+    if let Some(certificate) = certificate {
+        request.extensions_mut().insert(certificate);
+    }
     let idle = view.settings.body_idle.duration();
     let request = request.map(|body| ClientBody::new(body, idle));
     let service = shared.layer.layer(shared.proxy.clone());

@@ -53,6 +53,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use holdfast_client::client::{Client, codes};
 use holdfast_client::http::{MAX_BODY_BYTES, Stage, Status};
+use holdfast_client::layer::ClientCertificate;
 use holdfast_client::layer::{Builder, IdempotencyLayer, Verdict};
 use http::Method;
 use tokio::net::TcpListener;
@@ -240,6 +241,8 @@ impl Gateway {
                 state: Arc::clone(&front_state),
                 peer: remote.address.ip(),
                 is_tls: remote.is_tls,
+                certificate: (remote.certificate_subject.as_ref())
+                    .map(|subject| ClientCertificate::new(format!("{subject:?} {:?}", remote.certificate_names))),
             };
             let mut connections = server::accept(listener, tls, front, bounds, &mut front_stop).await;
             server::drain(&mut connections, drain).await;

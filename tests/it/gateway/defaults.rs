@@ -1,12 +1,12 @@
-//! What a gateway without settings does beyond the conformance suite: with its data, and with the names of endpoints.
+//! What a gateway without settings does beyond the conformance suite: with its data, host names, and the names of endpoints.
 
 use std::process::Command;
 
 use anyhow::ensure;
 
-use super::code;
 use super::process::Gateway;
-use super::upstream::Upstream;
+use super::upstream::{Behaviour, Upstream, answer};
+use super::{code, file};
 use crate::harness::{self, TestFolder};
 use crate::http;
 use crate::markers::files_with;
@@ -55,4 +55,32 @@ async fn user_data_in_a_path_reaches_neither_metrics_nor_the_disk() -> anyhow::R
     let found = files_with(place.data(), SECRETS.map(str::to_owned))?;
     ensure!(found.is_empty(), "{found}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_402_after_a_charge_is_final_at_every_host_name() -> anyhow::Result<()> {
+    for (setting, status) in [("", 409), ("shared_keys = true", 402)] {
+        let upstream = Upstream::start(|_, _| Behaviour::Answer(answer("402 Payment Required", &[], "no"))).await?;
+        let place = TestFolder::new()?;
+        let gateway = Gateway::configured(&place, &file(upstream.address, setting), &[]).await?;
+        for (host, status) in [("eu", 402), ("us", status), ("eu", 402)] {
+            let lines = ["idempotency-key: k", "authorization: ada", &format!("x-forwarded-host: {host}.example")];
+            let response = gateway.send("POST /pay", &lines, "{}").await?;
+            ensure!(response.status == status && upstream.effects() == 1, "{setting} at {host}: {response:?}");
+        }
+        gateway.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_retry_of_a_failed_upload_learns_that_its_outcome_is_unknown() -> anyhow::Result<()> {
+    let upstream = Upstream::start(|_, _| Behaviour::Answer(answer("500 Oops", &[], "no"))).await?;
+    let (place, upload) = (TestFolder::new()?, "x".repeat(300_000));
+    let gateway = Gateway::embedded(&place, upstream.address, &[]).await?;
+    for status in [500, 409] {
+        let response = gateway.send("POST /import", &["idempotency-key: k"], &upload).await?;
+        ensure!((response.status, response.header("idempotency-outcome")) == (status, Some("unknown")), "{response:?}");
+    }
+    gateway.stop().await
 }

@@ -32,11 +32,15 @@ fn route_tls(Identity { cert, key, ca }: &Identity) -> String {
 }
 
 async fn get_with_tls(gateway: &Gateway, client: &Identity) -> anyhow::Result<HttpResponse> {
+    send_with_tls(gateway, client, "GET /a HTTP/1.1").await
+}
+
+async fn send_with_tls(gateway: &Gateway, client: &Identity, lines: &str) -> anyhow::Result<HttpResponse> {
     let tls =
         TlsConnector::new(&ClientTls::default().ca_file(&client.ca).certificate_files(&client.cert, &client.key))?;
     let (target, mut response) = (format!("https://{}", gateway.address).parse()?, Vec::new());
     let mut stream = tls.handshake(TcpStream::connect(gateway.address).await?, &target, ALPN_HTTP1).await?;
-    stream.write_all(b"GET /a HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\r\n").await?;
+    stream.write_all(format!("{lines}\r\nhost: shop\r\nconnection: close\r\n\r\n").as_bytes()).await?;
     tokio::time::timeout(DEADLINE, stream.read_to_end(&mut response)).await??;
     http::parse(&response)
 }
@@ -162,4 +166,21 @@ fn a_check_names_every_invalid_file() -> anyhow::Result<()> {
         ensure!(checked.status.code() == Some(2) && errors.matches(expected).count() == 1, "{expected}: {errors}");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_belongs_to_the_subject_of_a_client_certificate() -> anyhow::Result<()> {
+    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+    let authority = Authority::new(place.root(), "ca")?;
+    let Identity { cert, key, ca } = authority.node()?;
+    let route = route("{*path}", &format!("http://{}", upstream.address), "");
+    let text = format!("tls_cert = {cert:?}\ntls_key = {key:?}\ntls_client_ca = {ca:?}\n{route}");
+    let gateway = Gateway::configured(&place, &text, &[]).await?;
+    // Each request has a new certificate.
+    for (owner, status) in [("ada", 201), ("bob", 409), ("ada", 201)] {
+        let client = authority.issue(owner, &[], |_| {})?;
+        let response = send_with_tls(&gateway, &client, "POST /a HTTP/1.1\r\nidempotency-key: k").await?;
+        ensure!(response.status == status && upstream.effects() == 1, "{owner}: {response:?}");
+    }
+    gateway.stop().await
 }

@@ -52,6 +52,8 @@ pub struct Grant {
     /// Whether a saga has run under this grant.
     #[cfg(feature = "saga")]
     pub(crate) has_saga: std::sync::atomic::AtomicBool,
+    /// Whether that saga has not ended. No response may then complete the key, or the saga would never resume.
+    pub(crate) is_saga_unfinished: std::sync::atomic::AtomicBool,
 }
 
 /// The fields that every call of a grant sends.
@@ -114,6 +116,7 @@ impl Grant {
             second: None,
             #[cfg(feature = "saga")]
             has_saga: false.into(),
+            is_saga_unfinished: false.into(),
         }
     }
 

@@ -11,6 +11,8 @@ use http::{HeaderMap, Uri};
 use sha2::{Digest as _, Sha256};
 
 const LABEL: &[u8] = b"holdfast caller v1\0";
+/// The part of a digest that covers the credentials. The rest covers the host name.
+const CREDENTIALS_BYTES: usize = 12;
 
 /// Beginnings of names, after an optional `x-`, that have a word of the lists below and identify nobody.
 const NEVER: [&str; 8] =
@@ -39,16 +41,21 @@ const SECRET: &[&str] = &[
 const IDENTITY: &[&str] = &[
     "account",
     "cert",
+    "clientcert",
+    "consumer",
     "customer",
     "email",
     "groups",
     "identity",
+    "mtls",
     "org",
     "organization",
     "principal",
     "subject",
     "tenant",
+    "uid",
     "user",
+    "userid",
     "username",
 ];
 /// Words of HTTP itself, of what differs between attempts, and of proxies and tracers.
@@ -149,33 +156,40 @@ const NEUTRAL: &[&str] = &[
     "version",
     "via",
 ];
-/// Beginnings of the names of cookies that scripts and balancers change between a request and its retry.
+/// Beginnings of cookies that scripts and balancers change between a request and its retry. A shorter one, such as `_ga`,
+/// would also match a session such as `_gallery_session`.
 const ANALYTICS: &[&str] = &[
-    "AMP_",
     "AWSALB",
-    "OptanonConsent",
-    "__cf_bm",
-    "__hs",
+    "OptanonConsent=",
+    "__cf_bm=",
+    "__hssc=",
+    "__hssrc=",
+    "__hstc=",
     "__stripe_",
     "__utm",
-    "_cfuvid",
-    "_clck",
-    "_clsk",
-    "_dd_s",
-    "_fbc",
-    "_fbp",
-    "_ga",
+    "_cfuvid=",
+    "_clck=",
+    "_clsk=",
+    "_dd_s=",
+    "_fbc=",
+    "_fbp=",
+    "_ga=",
+    "_ga_",
+    "_gac_",
+    "_gat=",
+    "_gat_",
     "_gcl_",
-    "_gid",
-    "_hj",
-    "_pk_",
-    "_tt",
-    "_uet",
+    "_gid=",
+    "_hjSession",
+    "_pk_id.",
+    "_pk_ref.",
+    "_pk_ses.",
+    "_ttp=",
+    "_uetsid=",
+    "_uetvid=",
     "ajs_",
-    "amp_",
-    "hubspotutk",
-    "mp_",
-    "ph_",
+    "hubspotutk=",
+    "ph_phc_",
 ];
 
 /// What a request header says about its sender.
@@ -232,12 +246,17 @@ impl Caller {
     }
 
     fn new(key: &str, host: &[u8], credentials: &BTreeMap<String, Vec<&[u8]>>) -> Self {
-        let mut hash = Sha256::new_with_prefix(LABEL).chain_update(key).chain_update([0]).chain_update(host);
+        let mut hash = Sha256::new_with_prefix(LABEL).chain_update(key);
         for (name, values) in credentials {
             let separator: &[u8] = if name == COOKIE.as_str() { b"; " } else { b", " };
             hash = hash.chain_update([0]).chain_update(name).chain_update(":").chain_update(values.join(separator));
         }
-        let digest = hash.finalize().first_chunk().copied().unwrap_or_default();
+        // The store keeps a 401, 402 or 403 by the first part, so that it is final at every host name.
+        let (of_credentials, of_host) = (hash.finalize(), Sha256::digest(host));
+        let mut digest = [0; 16];
+        for (byte, value) in digest.iter_mut().zip(of_credentials.into_iter().take(CREDENTIALS_BYTES).chain(of_host)) {
+            *byte = value;
+        }
         Self { digest, has_credentials: !credentials.is_empty() }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Method, Uri};
+use sha2::Digest as _;
 
 use super::RulesSource;
 use super::memory_budget::MemoryShare;
@@ -41,6 +42,18 @@ pub(super) enum Comparison {
 pub(super) enum ComparedLength {
     Whole,
     First,
+}
+
+/// A request's extension that names the client certificate of its connection. It counts among the request's credentials.
+#[derive(Clone, Debug)]
+pub struct ClientCertificate(http::HeaderValue);
+
+impl ClientCertificate {
+    /// `identity` should outlast a renewal of the certificate, as its subject does.
+    pub fn new(identity: impl AsRef<[u8]>) -> Self {
+        let digits = crate::http::hex(&sha2::Sha256::digest(identity));
+        Self(digits.try_into().unwrap_or(http::HeaderValue::from_static("")))
+    }
 }
 
 /// The parts of a request that it may be compared by.
@@ -192,7 +205,12 @@ impl ReserveInput {
 
 impl ComparedRequest {
     pub(super) fn new(parts: &Parts, body: Bytes, length: ComparedLength) -> Self {
-        Self { method: parts.method.clone(), uri: parts.uri.clone(), headers: parts.headers.clone(), body, length }
+        let mut headers = parts.headers.clone();
+        if let Some(ClientCertificate(digest)) = parts.extensions.get() {
+            // By its name this counts as a secret credential. Only the copy has it, not the application's request.
+            headers.append("auth-client-certificate", digest.clone());
+        }
+        Self { method: parts.method.clone(), uri: parts.uri.clone(), headers, body, length }
     }
 
     pub(super) const fn headers(&self) -> &HeaderMap {

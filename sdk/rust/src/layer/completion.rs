@@ -80,6 +80,7 @@ impl ExecutedRequest {
         let is_broken = !is_grpc && self.progress.is_broken() && parts.status != StatusCode::PAYLOAD_TOO_LARGE;
         let ending = match chosen {
             Some(chosen) => Some(chosen),
+            None if self.is_saga_unfinished() => Some(Ending::Lapses),
             None if is_broken => Some(Ending::of_broken_request(&self.endpoint.rules)),
             // The status of a call that does not fail at once follows its body.
             None if is_call(&parts) && grpc::status(&parts.headers).is_none() => None,
@@ -107,7 +108,7 @@ impl ExecutedRequest {
     pub(super) async fn fail<R: Body, E>(self, failure: CallerResult<R, E>, caller: ResponseSender<R, E>) {
         let Endpoint { shared, rules, .. } = &*self.endpoint;
         self.endpoint.report(Verdict::Died, None);
-        if self.progress.is_broken() || Ending::of_exception(rules) == Ending::Lapses {
+        if self.progress.is_broken() || self.is_saga_unfinished() || Ending::of_exception(rules) == Ending::Lapses {
             return drop(caller.send(failure));
         }
         let problem = self.endpoint.problem(&Refusal::HandlerFailed, &Refusal::HandlerFailed.detail(), false, None);
@@ -124,6 +125,10 @@ impl ExecutedRequest {
         if is_late {
             let _lapses = recording.await;
         }
+    }
+
+    fn is_saga_unfinished(&self) -> bool {
+        self.grant.is_saga_unfinished.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// The ending by the status of a response. `body` and `trailers` have that of a call, if they are at hand.

@@ -38,6 +38,7 @@ pub(super) type CallerResult<R, E> = Result<Result<Response<LayerBody<R>>, E>, B
 /// Minimum time before a retry after a failure of the store.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
+const OUTCOME: HeaderName = HeaderName::from_static("idempotency-outcome");
 const HINT: HeaderName = HeaderName::from_static("idempotency-hint");
 /// A limiter's 429 looks like that of a provider after a charge, so only its owner can make it invite a retry.
 const FINAL_429: &str = "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header";
@@ -106,6 +107,7 @@ where
             return self.refuse(&refusal, None, epoch.as_deref(), answer);
         }
         let is_sealed = matches!(&outcome, Outcome::Replay(replay) if is_seal(replay));
+        let has_failed = matches!(&outcome, Outcome::Replay(replay) if is_unknown_outcome(&replay.envelope));
         let refusal = match outcome {
             Outcome::Granted(grant) => return self.execute(grant, epoch, answer).await,
             Outcome::Replay(replay) => match replay_response(&self.endpoint, &self.input, replay, epoch.as_deref()) {
@@ -119,6 +121,15 @@ where
                     let response = self.endpoint.refusal_response(&refusal, SEALED, true, epoch.as_deref());
                     let _gone = answer.send(Ok(Ok(response)));
                     return;
+                }
+                Err(refusal @ Refusal::ReplayUnavailable { status, .. }) => {
+                    let mut response = self.refusal_response(&refusal, None, epoch.as_deref());
+                    if has_failed {
+                        response.headers_mut().insert(OUTCOME, HeaderValue::from_static("unknown"));
+                    } else if status == StatusCode::TOO_MANY_REQUESTS {
+                        response.headers_mut().insert(HINT, HeaderValue::from_static(FINAL_429));
+                    }
+                    return drop(answer.send(Ok(Ok(response))));
                 }
                 Err(refusal) => refusal,
             },
@@ -154,6 +165,16 @@ where
         epoch: Option<&str>,
         answer: oneshot::Sender<CallerResult<R, S::Error>>,
     ) {
+        let _gone = answer.send(Ok(Ok(self.refusal_response(refusal, cause, epoch))));
+    }
+
+    /// Reports a refusal, and returns its response.
+    fn refusal_response(
+        &self,
+        refusal: &Refusal,
+        cause: Option<&Error>,
+        epoch: Option<&str>,
+    ) -> Response<LayerBody<R>> {
         self.endpoint.report(Verdict::Refused(refusal.code()), cause);
         let detail = if let Refusal::ReplayUnavailable { status, .. } = refusal
             && self.unavailable == Some(Unavailable::SizeExceeded)
@@ -168,7 +189,7 @@ where
         } else {
             refusal.detail_under(&self.endpoint.rules)
         };
-        let _gone = answer.send(Ok(Ok(self.endpoint.refusal_response(refusal, &detail, false, epoch))));
+        self.endpoint.refusal_response(refusal, &detail, false, epoch)
     }
 
     /// Handles a failed Reserve call: executes the request unprotected, or refuses it.

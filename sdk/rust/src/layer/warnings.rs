@@ -81,7 +81,7 @@ impl Warnings {
                 endpoint,
                 policy,
                 "the policy of a request's path is not in force for a webhook or a digest, so the retry of a failed \
-                 request runs again: add the endpoint's name to that policy"
+                 request may run again: add the endpoint's name to that policy"
             );
         });
     }

@@ -87,13 +87,14 @@ pub(super) async fn run(
     input: Result<Box<RawValue>, String>,
 ) -> SagaResponse {
     if grant.has_saga.swap(true, Ordering::Relaxed) {
-        tracing::warn!(
-            saga = saga.name(),
-            "a request runs a second saga, which replaces the checkpoint of the first and shares the keys of its \
-             steps: run each with run_saga, under a child key"
-        );
+        let cause = "a second saga would share the checkpoint and the keys of the first: run each with run_saga, under a \
+                     child key";
+        let Suspension { cause, retry_after } = Suspension::new(cause.to_owned());
+        return SagaResponse::suspended(cause, retry_after, &saga.pages);
     }
-    let ended = run_to_end(saga, grant, caller, input).await;
+    grant.is_saga_unfinished.store(true, Ordering::Relaxed);
+    let ended = run_to_end(saga, Arc::clone(&grant), caller, input).await;
+    grant.is_saga_unfinished.store(ended.is_err(), Ordering::Relaxed);
     ended.unwrap_or_else(|Suspension { cause, retry_after }| SagaResponse::suspended(cause, retry_after, &saga.pages))
 }
 

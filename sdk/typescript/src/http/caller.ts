@@ -8,7 +8,8 @@ import { sha256 } from "../platform/sha256.js";
 /** `secret` and `identity` are credentials. A `secret` is not sent to the store. */
 export type HeaderKind = "secret" | "identity" | "neutral";
 
-const DIGEST_BYTES = 16;
+const CREDENTIALS_BYTES = 12;
+const HOST_BYTES = 4;
 /** Callers choose the names, so the cache has a limit. */
 const MAX_CACHED_NAMES = 1024;
 const MAX_CACHED_NAME_LENGTH = 64;
@@ -19,17 +20,20 @@ const NEVER_CREDENTIAL =
 const SECRET_WORD = /^auth|(token|key)$/;
 const SECRET = wordsOf(`assertion cookie credential credentials hmac jwt login oidc pass passcode password payment pin
   secret session sessionid sig signature`);
-const IDENTITY = wordsOf(`account cert customer email groups identity org organization principal subject tenant user
-  username`);
+const IDENTITY = wordsOf(`account cert clientcert consumer customer email groups identity mtls org organization
+  principal subject tenant uid user userid username`);
 const NEUTRAL = wordsOf(`accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront
   connection content correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge
   encoding envoy expect fastly fly forwarded geo grpc heroku host http2 if instana invocation ip keep kong language
   locale max newrelic nonce origin original path port pragma prefer priority proto protocol proxy purpose queue range
   referer region request requested requestid retries retry rndr save scheme sentry span stainless sw8 te telemetry time
   timeout timestamp trace traceid traceparent tracestate trailer transfer upgrade uri url varnish version via`);
-/** Cookies that scripts and load balancers change between a request and its retry. */
-const ANALYTICS =
-  /^(AMP_|AWSALB|OptanonConsent|__cf_bm|__hs|__stripe_|__utm|_cfuvid|_clck|_clsk|_dd_s|_fbc|_fbp|_ga|_gcl_|_gid|_hj|_pk_|_tt|_uet|ajs_|amp_|hubspotutk|mp_|ph_)/;
+/** Beginnings of cookies that scripts and load balancers change between a request and its retry. */
+const ANALYTICS = [
+  ...wordsOf(`AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid= _clck= _clsk=
+    _dd_s= _fbc= _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses. _ttp= _uetsid=
+    _uetvid= ajs_ hubspotutk= ph_phc_`),
+];
 
 const kinds = new Map<string, HeaderKind>();
 
@@ -70,9 +74,12 @@ export function hostNameOf(headers: HeaderLines, authority = ""): string {
 
 /** The `caller` of a Reserve, in hex. With the key in it, the store cannot tell which keys one caller has. */
 export function callerDigest(key: string, hostName: string, credentials: string): string {
-  const text = `holdfast caller v1\0${key}\0${hostName}${credentials}`;
+  return digestOf(`holdfast caller v1\0${key}${credentials}`, CREDENTIALS_BYTES) + digestOf(hostName, HOST_BYTES);
+}
+
+function digestOf(text: string, length: number): string {
   const bytes = /[\x80-\uffff]/.test(text) ? Uint8Array.from(text, (character) => character.charCodeAt(0)) : text;
-  return hex(sha256(bytes).subarray(0, DIGEST_BYTES));
+  return hex(sha256(bytes).subarray(0, length));
 }
 
 function classify(name: string): HeaderKind {
@@ -86,5 +93,5 @@ function cookiesOf(line: string): string[] {
   return line
     .split(";")
     .map((cookie) => /[^ \t](.*[^ \t])?/s.exec(cookie)?.[0] ?? "")
-    .filter((cookie) => cookie && !ANALYTICS.test(cookie));
+    .filter((cookie) => cookie && !ANALYTICS.some((start) => cookie.startsWith(start)));
 }

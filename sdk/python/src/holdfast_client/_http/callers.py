@@ -15,7 +15,8 @@ _SECRET = frozenset(
     sessionid sig signature""".split()
 )
 _IDENTITY = frozenset(
-    "account cert customer email groups identity org organization principal subject tenant user username".split()
+    """account cert clientcert consumer customer email groups identity mtls org organization principal subject
+    tenant uid user userid username""".split()
 )
 _NEUTRAL = frozenset(
     """accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront connection content
@@ -25,15 +26,16 @@ _NEUTRAL = frozenset(
     request requested requestid retries retry rndr save scheme sentry span stainless sw8 te telemetry time timeout
     timestamp trace traceid traceparent tracestate trailer transfer upgrade uri url varnish version via""".split()
 )
-# Scripts and load balancers change the cookies with these prefixes between a request and its retry.
+# Scripts and load balancers change the cookies that begin so between a request and its retry.
 _ANALYTICS = tuple(
-    """AMP_ AWSALB OptanonConsent __cf_bm __hs __stripe_ __utm _cfuvid _clck _clsk _dd_s _fbc _fbp _ga _gcl_ _gid _hj
-    _pk_ _tt _uet ajs_ amp_ hubspotutk mp_ ph_""".split()
+    """AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid= _clck= _clsk= _dd_s= _fbc=
+    _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses. _ttp= _uetsid= _uetvid=
+    ajs_ hubspotutk= ph_phc_""".split()
 )
 _IP_ADDRESS = re.compile(r"[0-9.]*")
 # Callers choose the names of headers, so the number that is remembered needs a limit.
 _MAX_REMEMBERED_NAMES = 512
-_DIGEST_BYTES = 16
+_CREDENTIALS_BYTES, _HOST_BYTES = 12, 4
 
 
 @functools.lru_cache(_MAX_REMEMBERED_NAMES)
@@ -74,5 +76,9 @@ def host_name(headers: Headers) -> str:
 
 def digest(key: str, host: str, lines: Headers) -> bytes:
     """`lines` are the `credentials`. With the key in it, the store cannot link the requests of one caller."""
-    text = "\0".join(["holdfast caller v1", key, host, *(f"{name}:{value}" for name, value in lines)])
-    return hashlib.sha256(text.encode("latin-1", "backslashreplace")).digest()[:_DIGEST_BYTES]
+    text = "\0".join(["holdfast caller v1", key, *(f"{name}:{value}" for name, value in lines)])
+    return _sha256(text)[:_CREDENTIALS_BYTES] + _sha256(host)[:_HOST_BYTES]
+
+
+def _sha256(text: str) -> bytes:
+    return hashlib.sha256(text.encode("latin-1", "backslashreplace")).digest()

@@ -11,7 +11,6 @@ use holdfast_client::keys::IdempotencyKey;
 use holdfast_client::layer::Execution;
 use holdfast_client::saga::{Saga, StepError, Steps};
 
-use super::warnings::CountedWarnings;
 use super::{AppRequest, Bench, ReceivedResponse, count, full, post, ran};
 
 async fn order(bench: &Bench, saga: &Saga) -> anyhow::Result<ReceivedResponse> {
@@ -74,9 +73,7 @@ async fn a_step_has_its_key_the_token_and_the_trace_of_the_request() -> anyhow::
 }
 
 #[tokio::test]
-async fn a_second_saga_in_one_request_is_reported() -> anyhow::Result<()> {
-    let warnings = count();
-    let _counting = tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::saga"));
+async fn a_second_saga_in_one_request_does_not_run() -> anyhow::Result<()> {
     let bench = Bench::new(Rules::default()).await?;
     let saga = Saga::new("order", async |_: Steps, (): ()| Ok(Envelope::new(201, "")))?;
     let app = move |request: AppRequest| {
@@ -88,6 +85,23 @@ async fn a_second_saga_in_one_request_is_reported() -> anyhow::Result<()> {
             second.await.into_http::<Bytes>().map(full)
         }
     };
-    ensure!(bench.send(app, post("k", "{}")).await?.status == 201 && ran(&warnings) == 1);
+    ensure!(bench.send(app, post("k", "{}")).await?.status == 503);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_timeout_around_a_saga_does_not_complete_its_key() -> anyhow::Result<()> {
+    let bench = Bench::new(Rules::default()).await?;
+    let saga = Saga::new("order", async |_: Steps, (): ()| std::future::pending().await)?;
+    let app = move |request: AppRequest| {
+        let execution = request.extensions().get::<Execution>().expect("protected request");
+        let running = saga.run(execution, request.headers(), &());
+        async move {
+            assert!(tokio::time::timeout(std::time::Duration::from_millis(1), running).await.is_err());
+            http::Response::builder().status(504).body(full(Bytes::new())).expect("valid response")
+        }
+    };
+    let response = bench.send(app, post("k", "{}")).await?;
+    ensure!(response.headers["idempotency-status"] == "unknown");
     Ok(())
 }

@@ -19,7 +19,8 @@ import java.util.concurrent.ConcurrentHashMap;
  * @param isShared whether other callers may use the key too
  */
 public record Requester(String digest, boolean isShared) {
-    private static final int DIGEST_BYTES = 16;
+    private static final int CREDENTIALS_BYTES = 12;
+    private static final int HOST_BYTES = 4;
     /** Callers choose the names of headers, so only this many kinds are remembered. */
     private static final int MAX_KNOWN_HEADERS = 1024;
 
@@ -31,8 +32,9 @@ public record Requester(String digest, boolean isShared) {
     private static final Set<String> SECRET_WORDS = words("""
             assertion cookie credential credentials hmac jwt login oidc pass passcode password payment pin secret
             session sessionid sig signature""");
-    private static final Set<String> IDENTITY_WORDS = words(
-            "account cert customer email groups identity org organization principal subject tenant user username");
+    private static final Set<String> IDENTITY_WORDS = words("""
+            account cert clientcert consumer customer email groups identity mtls org organization principal
+            subject tenant uid user userid username""");
     private static final Set<String> NEUTRAL_WORDS = words("""
             accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront connection
             content correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge
@@ -43,8 +45,9 @@ public record Requester(String digest, boolean isShared) {
             upgrade uri url varnish version via""");
     /** Scripts and balancers change the cookies with these prefixes between a request and its retry. */
     private static final Set<String> ANALYTICS_COOKIES = words("""
-            AMP_ AWSALB OptanonConsent __cf_bm __hs __stripe_ __utm _cfuvid _clck _clsk _dd_s _fbc _fbp _ga _gcl_ _gid
-            _hj _pk_ _tt _uet ajs_ amp_ hubspotutk mp_ ph_""");
+            AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid= _clck= _clsk=
+            _dd_s= _fbc= _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses.
+            _ttp= _uetsid= _uetvid= ajs_ hubspotutk= ph_phc_""");
 
     /** Whether a request header tells callers apart. */
     public enum Kind {
@@ -58,9 +61,12 @@ public record Requester(String digest, boolean isShared) {
 
     /** Takes the results of {@link #hostName} and {@link #credentials}. */
     public static Requester of(String key, String hostName, String credentials, boolean isShared) {
-        String text = "holdfast caller v1\0" + key + "\0" + hostName + credentials;
-        byte[] digest = Bytes.sha256().digest(text.getBytes(ISO_8859_1));
-        return new Requester(Bytes.hex(Arrays.copyOf(digest, DIGEST_BYTES)), isShared);
+        String ofCredentials = digest("holdfast caller v1\0" + key + credentials, CREDENTIALS_BYTES);
+        return new Requester(ofCredentials + digest(hostName, HOST_BYTES), isShared);
+    }
+
+    private static String digest(String text, int length) {
+        return Bytes.hex(Arrays.copyOf(Bytes.sha256().digest(text.getBytes(ISO_8859_1)), length));
     }
 
     /** Is empty for an IP address and for localhost, which name an instance and not a service. */
