@@ -119,10 +119,11 @@ def test_a_replay_has_every_header_but_the_cookies(adapter: str, store: str, cli
     assert {name: replay.header(name) for name in (*lines, "set-cookie")} == {**lines, "set-cookie": None}
 
 
-@pytest.mark.parametrize("status", [201, 403, 500])
+@pytest.mark.parametrize("status", [201, 403, 429, 500])
 @pytest.mark.parametrize("lines", [{f"x-{number}": "1" for number in range(200)}, {"x-long": "1" * 40_000}])
 def test_more_headers_than_an_envelope_holds(status: int, lines: dict[str, str], store: str, client: Client) -> None:
     service = Service("fastapi", store, client)
     _, retry = service.post(Script(status, tuple(lines.items()))), service.post(Script())
     assert (json.loads(retry.body)["code"], len(service.executions)) == ("replay-unavailable", 1)
     assert retry.header("idempotency-outcome") == ("unknown" if status == 500 else None)
+    assert (retry.header("idempotency-hint") is not None) == (status == 429)

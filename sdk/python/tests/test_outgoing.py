@@ -20,7 +20,7 @@ import tenacity
 from simulation import Simulation, grant, in_turn, reply
 from support import REQUEST, Received, Response
 
-from holdfast_client import Client, Envelope, Execution, RetryPolicy, child_key, current_step, uuid_key
+from holdfast_client import Client, Envelope, Execution, RetryPolicy, Saga, child_key, current_step, uuid_key
 from holdfast_client._http.outgoing import Outgoing, retry_after
 from holdfast_client._http.unanswered import UNANSWERED, Sent
 from holdfast_client.httpx import AsyncIdempotentTransport, IdempotentTransport
@@ -220,8 +220,24 @@ def test_stripe_needs_a_child_key(client: Client, store: str, caplog: pytest.Log
                 provider.v1.payment_intents.create({"amount": 500, "currency": "eur"})
             return Envelope(204)
 
-        client.run("k", REQUEST, effect)
+        client.run("k", REQUEST, effect, repeatable=True)
     assert caplog.text.count("has a key of its own") == 1
+
+
+@pytest.mark.parametrize("is_saga", [False, True])
+def test_an_own_key_under_a_grant_that_holds_is_logged_only_in_a_saga(
+    is_saga: bool, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    with service((200, {}, b"{}")) as (url, _), requests.Session() as session:
+        session.trust_env = False
+        session.mount(url, IdempotentAdapter())
+
+        def charge(_: object) -> Envelope:
+            return Envelope(session.post(url, headers={"Idempotency-Key": "random"}).status_code)
+
+        saga = Saga[None]("order", lambda steps, _: Envelope(steps.step("charge", lambda step: charge(step).status)))
+        client.run("k", REQUEST, (lambda execution: saga.run(None, execution)) if is_saga else charge)
+    assert ("has a key of its own" in caplog.text) == is_saga
 
 
 ONCE = RetryPolicy(attempts=1)

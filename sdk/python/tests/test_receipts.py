@@ -39,7 +39,17 @@ from receipt_support import (
 )
 from support import LIMIT, PACKAGE, REQUEST, background, eventually, free_port, granted, new_name, state_of
 
-from holdfast_client import AsyncClient, Checkpoint, Envelope, Execution, FencingToken, Request, current_execution
+from holdfast_client import (
+    AsyncClient,
+    Checkpoint,
+    Envelope,
+    Execution,
+    FencingToken,
+    Request,
+    Saga,
+    Steps,
+    current_execution,
+)
 from holdfast_client import _receipt_table as table
 from holdfast_client._lost_context import warned_at
 from holdfast_client.asgi import IdempotencyMiddleware
@@ -302,6 +312,17 @@ def test_work_in_a_pipeline_is_not_taken_for_ended(shop: Shop) -> None:
     for mode in (contextlib.nullcontext, shop.db.pipeline):
         with mode():
             assert transact(shop.db, attempt(new_name(), "1.1"), work).status == 201
+
+
+def test_a_receipt_within_a_step_leaves_the_key_of_a_running_saga_to_lapse(shop: Shop) -> None:
+    def effect(execution: Execution) -> Envelope:
+        def order(steps: Steps, _: None) -> Envelope:
+            steps.step("order", lambda _: transact(shop.db, execution, lambda: Envelope(201)).status)
+            return Envelope.json(201, execution.disposition)
+
+        return Saga("order", order).run(None, execution)
+
+    assert shop.client.run(new_name(), REQUEST, effect).envelope.parse_json() == "lapses"
 
 
 def receipts_of(shop: Shop, key: str) -> list[int]:

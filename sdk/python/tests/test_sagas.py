@@ -5,6 +5,7 @@ import contextlib
 import os
 from typing import Any
 
+import httpx
 import pytest
 import support
 from simulation import execution_of
@@ -19,9 +20,11 @@ from holdfast_client import (
     Envelope,
     NotNow,
     Refused,
+    Rules,
     Saga,
     Step,
     Steps,
+    asgi,
 )
 
 
@@ -163,6 +166,50 @@ def test_an_async_undo_in_a_blocking_saga_does_not_count_as_undone() -> None:
         raise Refused("sold out")
 
     assert Saga("order", order).run(None, execution_of("k", None, lambda _: True)).status == 503
+
+
+@pytest.mark.parametrize("status", [202, 500, 504, None])
+def test_a_saga_that_its_handler_abandons_is_recovered(status: int | None, client: Client, store: str) -> None:
+    async def app(_scope: Any, _receive: Any, send: Any) -> None:
+        is_shipping = asyncio.Event()
+
+        async def ship(_: Step) -> None:
+            is_shipping.set()
+            await asyncio.sleep(LIMIT)
+
+        async def order(steps: AsyncSteps, cents: int) -> Envelope:
+            await steps.step("charge", lambda _: asyncio.sleep(0, cents))
+            await steps.step("ship", ship)
+            return Envelope(201)
+
+        running = asyncio.create_task(AsyncSaga("order", order).run(5))
+        await is_shipping.wait()
+        running.cancel()
+        await asyncio.wait([running])
+        if status is None:
+            raise TimeoutError
+        await send({"type": "http.response.start", "status": status, "headers": []})
+        await send({"type": "http.response.body"})
+
+    async def post() -> None:
+        async with AsyncClient(store, tenant=client.tenant) as own:
+            protected = asgi.IdempotencyMiddleware(app, own, rules=Rules(lease=1.0))
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(protected, raise_app_exceptions=False)) as http:
+                await http.post("http://localhost/", headers={"idempotency-key": "k"})
+
+    asyncio.run(post())
+    shop = Shop()
+    [recovery] = eventually(lambda: client.recover([shop.saga], "ada"))
+    assert (recovery.status, shop.calls) == ("completed", ["ship"])
+
+
+@pytest.mark.parametrize("errors", [[], [NotNow()]])
+def test_a_second_saga_of_an_execution_runs_no_step(errors: list[Exception]) -> None:
+    shop, execution = Shop(*errors), execution_of("k", None, lambda _: True)
+    shop.saga.run(1, execution)
+    with pytest.raises(RuntimeError, match="job with a child key"):
+        shop.saga.run(2, execution)
+    assert (shop.calls, execution.disposition) == (["charge", "ship"], "released" if errors else "stored")
 
 
 def test_a_saga_needs_an_execution_and_a_valid_name() -> None:

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Generator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from ._core.grant import GrantState
 from .keys import child_key, quote_key
@@ -84,11 +84,13 @@ class Effects:
         received: The statuses with which other services have answered it.
         calls: Whether the call with each default key is in flight or has succeeded.
         has_receipt: `transact` has returned, so the receipt can decide the key after a failure.
+        saga: How far its saga is, if one has begun.
     """
 
     received: set[int] = field(default_factory=set[int])
     calls: dict[str, bool] = field(default_factory=dict[str, bool])
     has_receipt: bool = False
+    saga: Literal["running", "ended"] | None = None
 
 
 def effects_of(execution: Execution) -> Effects:

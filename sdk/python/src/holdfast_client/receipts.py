@@ -388,7 +388,7 @@ def _store_after_commit(database: Database, execution: Execution) -> None:
     execution.disposition = "lapses"
 
     def allow() -> None:
-        if execution.disposition == "lapses":
+        if execution.disposition == "lapses" and effects_of(execution).saga != "running":
             execution.disposition = None if chosen == "lapses" else chosen
 
     def check(has_row: Probe) -> None:

@@ -65,7 +65,10 @@ class Saga(_Named, Generic[Input]):
         self._function = function
 
     def run(self, input: Input, execution: Execution | None = None) -> Envelope:
-        """Runs or continues the saga, by default in the current execution. Answer the request with the result."""
+        """Runs or continues the saga, by default in the current execution. Answer the request with the result.
+
+        Raises `RuntimeError` if a saga has already begun in that execution.
+        """
         return self._run(input, _required(execution))
 
     def resume(self, execution: Execution) -> Envelope:

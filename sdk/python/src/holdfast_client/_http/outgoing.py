@@ -220,6 +220,9 @@ def _check_own_key(header: str | bytes | None, origin: str) -> None:
     execution = EXECUTION.get()
     if not (header and execution) or execution.is_finished:
         return
+    # No attempt follows one whose key is held, except to resume a saga.
+    if execution.holds and not effects_of(execution).saga:
+        return
     key = (header.decode("latin-1") if isinstance(header, bytes) else header).strip('"')
     with contextlib.suppress(InvalidKeyError):
         if key == execution.key or is_child_key(key) or is_uuid_key(key):

@@ -13,7 +13,7 @@ from .._core.jobs import is_pending
 from .._core.runtime import log
 from .._http import problems
 from ..errors import NotNow, Refused, StoreError
-from ..execution import STEP, Execution, Step, bound
+from ..execution import STEP, Execution, Step, bound, effects_of
 from ..model import Checkpoint, Disposition, Envelope, compact_json
 from .journal import Entry, Journal
 
@@ -26,6 +26,10 @@ Write: TypeAlias = Callable[[Checkpoint], Awaitable[bool]]
 _MAX_STEP_NAME_BYTES = 128
 _TOO_LARGE = "the state of the operation is too large for a checkpoint"
 _SUSPENDED = "a step cannot be completed now: retry with the same key to continue the operation"
+_SECOND = (
+    "a request or job runs one saga, once, because a second would share the step keys and the checkpoint of the first: "
+    "run each as a job with a child key, as in client.run_saga(execution.child(name), saga, input)"
+)
 _NOT_UNDONE = (
     "a step was refused, and the steps in standing could not be undone: do not send the request again, "
     "and contact the operator of the service"
@@ -68,6 +72,11 @@ class SagaAttempt:
 
     async def run(self, function: Callable[[Any], Awaitable[Envelope]], input: object) -> Envelope:
         """Returns the response, and sets the disposition of the execution."""
+        effects = effects_of(self._execution)
+        if effects.saga:
+            raise RuntimeError(_SECOND)
+        # A handler may stop waiting for the saga. Stored, its response would end the key with half of the steps done.
+        effects.saga, self._execution.disposition = "running", "lapses"
         disposition: Disposition = "stored"
         with bound(STEP, None):
             try:
@@ -79,7 +88,7 @@ class SagaAttempt:
                 )
                 # A step that still runs must not meet the next attempt.
                 disposition = "lapses" if self._is_in_step else "released"
-        self._execution.disposition = disposition
+        effects.saga, self._execution.disposition = "ended", disposition
         return response
 
     async def step(self, name: str, do: Do, undo: Undo | None) -> Any:
