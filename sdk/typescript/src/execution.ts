@@ -50,6 +50,8 @@ export class Execution {
   readonly holds: boolean;
   /** @internal A call of `transact` has returned. */
   hasReceipt = false;
+  /** @internal How far its saga is, if one has begun. */
+  saga: "running" | "suspended" | "finished" | undefined;
   /** @internal The statuses of errors that outgoing calls have returned. A response with one may be passing it on. */
   receivedStatuses: Set<number> | undefined;
   readonly #grant: Grant;
@@ -131,6 +133,8 @@ export interface Scope {
   execution?: Execution;
   /** The key of the saga step or the undo that is running. */
   stepKey?: string;
+  /** The step is awaited. It keeps its key even if the handler has answered, because the next attempt repeats it. */
+  isInStep?: boolean;
   /** Ends a scope without an execution. */
   hasEnded?: boolean;
   /** The calls with a default step name that are in flight or have succeeded, by that name. */
@@ -149,5 +153,5 @@ export function runInScope<T>(scope: Scope | undefined, work: () => T): T {
 /** @internal */
 export function currentScope(): Scope | undefined {
   const scope = (globalThis as { [STORAGE]?: AsyncLocalStorage<Scope> })[STORAGE]?.getStore();
-  return (scope?.execution ?? scope)?.hasEnded ? undefined : scope;
+  return (scope?.execution ?? scope)?.hasEnded && !scope?.isInStep ? undefined : scope;
 }

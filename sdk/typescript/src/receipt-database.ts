@@ -1,7 +1,7 @@
 // The transactions in which receipts are written: those of pg, Drizzle and Prisma. None of them is imported.
 
 import type { Connection, Pool, PoolClient, QueryResultRow } from "pg";
-import { type Guard, guardOfPool, guardOfPrisma, refuseWrite, withGuard } from "./receipt-guard.js";
+import { guardOfPool, guardOfPrisma, withGuard } from "./receipt-guard.js";
 
 /** Each level, with its name in Prisma. */
 export const ISOLATION_LEVELS = {
@@ -41,8 +41,6 @@ export interface Observer {
   onUse(): void;
   /** The work has ended the transaction, and its connection is closed. */
   onEnd(): void;
-  /** For a plain pool. With an ORM such a write is refused. */
-  onWriteBeside(): undefined;
 }
 
 export interface Transaction {
@@ -89,7 +87,7 @@ function isPool(value: unknown): value is Pool {
 }
 
 function ofConnection(pool: Pool, connection: PoolClient): Database {
-  const tx = onConnection(connection, connection, (observer) => guardOfPool(pool, connection, observer.onWriteBeside));
+  const tx = onConnection(pool, connection, connection);
   return {
     query: queryOf(connection),
     reportsRollback: true,
@@ -105,7 +103,7 @@ function ofDrizzle<Handle>(db: Drizzle<Handle>, pool: Pool): Database {
         const connection = (tx as { session: { client: PoolClient } }).session.client;
         // The listener stays, because Drizzle uses the connection after this function has returned.
         connection.off("error", ignoreError).on("error", ignoreError);
-        return body(onConnection(connection, tx, () => guardOfPool(pool, connection, refuseWrite)));
+        return body(onConnection(pool, connection, tx));
       };
       return db.transaction(run, isolation && { isolationLevel: isolation }) as Promise<T>;
     },
@@ -136,7 +134,7 @@ function onPrisma(tx: PrismaQueries): Transaction {
   };
 }
 
-function onConnection(connection: PoolClient, handle: unknown, guardOf: (observer: Observer) => Guard): Transaction {
+function onConnection(pool: Pool, connection: PoolClient, handle: unknown): Transaction {
   // The native binding of pg has none.
   const messages: Connection | undefined = connection.connection;
   return {
@@ -154,7 +152,7 @@ function onConnection(connection: PoolClient, handle: unknown, guardOf: (observe
       // pg emits it when its statements have ended.
       connection.on("drain", observer.onUse);
       try {
-        return await withGuard(guardOf(observer), () => work(handle as never));
+        return await withGuard(guardOfPool(pool, connection), () => work(handle as never));
       } finally {
         connection.off("drain", observer.onUse);
         messages?.off("readyForQuery", closeIfIdle);

@@ -1,4 +1,4 @@
-// Notices what the work of a receipt writes beside its transaction, through the same pool or client of Prisma.
+// Refuses what the work of a receipt writes beside its transaction, through the same pool or client of Prisma.
 // Neither reports a statement before it is sent, so one method of each is wrapped.
 
 import type { AsyncLocalStorage } from "node:async_hooks";
@@ -15,8 +15,6 @@ export interface Guard {
   database: object;
   /** Its connection, or its id in Prisma. */
   transaction: unknown;
-  /** Is called before a write beside the transaction, and may return an error that refuses it. */
-  onWriteBeside(): Error | undefined;
 }
 
 /** These are private in Prisma. A version without them is not guarded. */
@@ -47,12 +45,12 @@ export async function withGuard<T>(guard: Guard | undefined, work: () => Promise
   }
 }
 
-export function guardOfPool(pool: Pool, connection: PoolClient, onWriteBeside: Guard["onWriteBeside"]): Guard {
+export function guardOfPool(pool: Pool, connection: PoolClient): Guard {
   if (!wrapped.has(pool)) {
     wrapQuery(pool, pool);
     pool.on("acquire", (acquired) => wrapQuery(pool, acquired));
   }
-  return { database: pool, transaction: connection, onWriteBeside };
+  return { database: pool, transaction: connection };
 }
 
 export async function guardOfPrisma(tx: object): Promise<Guard | undefined> {
@@ -69,10 +67,10 @@ export async function guardOfPrisma(tx: object): Promise<Guard | undefined> {
       return refusal ? Promise.reject(refusal) : execute.call(this, request);
     };
   }
-  return { database: client, transaction, onWriteBeside: refuseWrite };
+  return { database: client, transaction };
 }
 
-export function refuseWrite(): Error {
+function refuseWrite(): Error {
   return new Error("the work writes beside its transaction, where no receipt covers it: write with its argument");
 }
 
@@ -81,7 +79,7 @@ function checkRequest(guard: Guard, { action, args, transaction }: PrismaRequest
   if (transaction?.id === guard.transaction) {
     return ROLLBACK.test(statement) ? new Error("the work must not roll back its transaction: throw") : undefined;
   }
-  return PRISMA_WRITE.test(action) || WRITE.test(statement) ? guard.onWriteBeside() : undefined;
+  return PRISMA_WRITE.test(action) || WRITE.test(statement) ? refuseWrite() : undefined;
 }
 
 function wrapQuery(pool: Pool, target: Pool | PoolClient): void {
@@ -91,8 +89,7 @@ function wrapQuery(pool: Pool, target: Pool | PoolClient): void {
   const query = (...args: unknown[]) => {
     const guard = currentGuard(pool);
     const isBeside = guard && guard.transaction !== target && WRITE.test(statementOf(args));
-    const refusal = isBeside && guard.onWriteBeside();
-    return refusal ? Promise.reject(refusal) : Reflect.apply(send, target, args);
+    return isBeside ? Promise.reject(refuseWrite()) : Reflect.apply(send, target, args);
   };
   Object.assign(target, { query });
 }

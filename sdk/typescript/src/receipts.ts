@@ -38,7 +38,6 @@ const ENDED =
   "the work ended its transaction or set application_name, so it may have written without a receipt: " +
   "leave both to transact, and resolve the key as docs/guides/receipts.md says";
 const UNUSED = "the work did not use its transaction: what it writes elsewhere has no receipt, and may be repeated";
-const BESIDE = "the work writes beside its transaction: that has no receipt, and may be repeated";
 const SECOND =
   "a request or job has one receipt, so the work of its second transaction was not called: " +
   "write both in one transaction, or run the second as a job with a child key";
@@ -210,17 +209,12 @@ async function withReceipt<Handle>(
   let hasEnded = false;
   let hasWorked = false;
   let isUsed = false;
-  let hasWrittenBeside = false;
   const observer: Observer = {
     onUse() {
       isUsed = true;
     },
     onEnd() {
       hasEnded = true;
-    },
-    onWriteBeside() {
-      if (!hasWrittenBeside) execution.log(BESIDE, { endpoint: row.endpoint });
-      hasWrittenBeside = true;
     },
   };
   const execute = async (tx: Transaction) => {
@@ -252,7 +246,7 @@ async function withReceipt<Handle>(
       if (hasWorked && !db.reportsRollback) await checkCommit(db, row);
       return response;
     });
-    if (execution.chosen?.disposition === "lapses") execution.chosen = undefined;
+    if (execution.chosen?.disposition === "lapses" && execution.saga !== "running") execution.chosen = undefined;
     return response;
   } catch (error) {
     // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.

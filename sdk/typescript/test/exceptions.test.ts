@@ -75,3 +75,15 @@ test("Hono's timeout behind the middleware keeps the lease", async () => {
   assert.equal((await app.fetch(request())).status, 504);
   assert.ok(execution && execution.remainingMs > 1000);
 });
+
+test("a failure or a 429 whose response is not stored keeps its advice", async () => {
+  const protect = web.idempotency(client, { reportTraffic: false, rules: { maxResponseBytes: 1 } });
+  for (const status of [201, 429, 500]) {
+    const [handler, payment] = [protect(() => new Response("long", { status })), request()];
+    await (await handler(payment.clone())).text();
+    const retry = await handler(payment);
+    assert.match(await retry.text(), /replay-unavailable/);
+    const advice = [retry.headers.has("idempotency-hint"), retry.headers.has("idempotency-outcome")];
+    assert.deepEqual(advice, [status === 429, status === 500]);
+  }
+});

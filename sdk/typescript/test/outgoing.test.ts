@@ -5,7 +5,16 @@ import type { IncomingMessage, ServerResponse } from "node:http";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import Stripe from "stripe";
-import { Client, createFetch, type FetchOptions, isFinal, NoResponseError, Saga, uuidKey } from "../src/index.js";
+import {
+  Client,
+  createFetch,
+  type Execution,
+  type FetchOptions,
+  isFinal,
+  NoResponseError,
+  Saga,
+  uuidKey,
+} from "../src/index.js";
 import { retryDelayMs } from "../src/outgoing/advice.js";
 import { serve, startStore } from "./support.js";
 
@@ -157,12 +166,25 @@ test("Stripe's library needs a child key", async () => {
   const httpClient = Stripe.createFetchHttpClient(quick());
   const stripe = new Stripe("sk_test", { host, port, protocol: "http", httpClient });
   const payment = { amount: 500, currency: "eur" };
-  await client.run("k", null, async (execution) => {
+  const effect = async (execution: Execution) => {
     await stripe.paymentIntents.create(payment, { idempotencyKey: execution.child("charge") });
     await stripe.paymentIntents.create(payment, { idempotencyKey: uuidKey(execution.child("tip")) });
     assert.deepEqual([sends[0]?.key, logged], [execution.child("charge"), []]);
     await stripe.paymentIntents.create(payment);
     await stripe.paymentIntents.create(payment);
-  });
+  };
+  await client.run("k", null, effect, { repeatable: true });
   assert.equal(logged.filter((message) => message.includes("has a key of its own")).length, 1);
+});
+
+test("an own key under a grant that holds is logged only in a saga", async () => {
+  const logged: string[] = [];
+  const client = new Client({ nodes: [(await startStore()).address], log: (message) => void logged.push(message) });
+  const { url } = await service((res) => res.end("{}"));
+  const charge = async () => (await quick()(url, { ...POST, headers: { "idempotency-key": "random" } })).status;
+  await client.run("job", null, charge);
+  assert.equal(logged.length, 0);
+  const saga = new Saga("order", async (steps) => ({ status: await steps.step("charge", charge) }));
+  await client.run("saga", null, async (execution) => (await saga.run(execution, null)).status);
+  assert.match(logged.join(), /has a key of its own/);
 });

@@ -7,7 +7,7 @@ import { after, test } from "node:test";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { drizzle } from "drizzle-orm/node-postgres";
 import { bigserial, pgTable, text } from "drizzle-orm/pg-core";
-import { Client, type Execution, newKey } from "holdfast-client";
+import { Client, currentExecution, type Execution, newKey, Saga } from "holdfast-client";
 import { ReceiptWorker, SCHEMA, transact, transactJson } from "holdfast-client/receipts";
 import pg from "pg";
 import { PrismaClient } from "./generated/client.js";
@@ -60,6 +60,14 @@ const withDrizzle: Order = (execution, beforeCommit) =>
     const [{ id }] = await tx.transaction((nested) => nested.insert(orders).values({ key: execution.key }).returning());
     await beforeCommit?.();
     return id;
+  });
+
+const INSERT = "INSERT INTO orders (key) VALUES ($1) RETURNING id";
+const withPool: Order = (execution, beforeCommit) =>
+  transactJson(pool, execution, async (connection) => {
+    const { rows } = await connection.query(INSERT, [execution.key]);
+    await beforeCommit?.();
+    return BigInt(rows[0].id);
   });
 
 for (const [name, order] of Object.entries({ withPrisma, withDrizzle })) {
@@ -122,6 +130,9 @@ const writesBeside: Record<string, [Order, (key: string) => unknown]> = {
   "another transaction of Prisma": [withPrisma, (key) => prisma.$transaction((other) => other.order.create({ data: { key } }))],
   Drizzle: [withDrizzle, (key) => db.insert(orders).values({ key })],
   "another transaction of Drizzle": [withDrizzle, (key) => db.transaction((other) => other.insert(orders).values({ key }))],
+  "a plain pool": [withPool, (key) => pool.query(INSERT, [key])],
+  "another connection of a plain pool": [withPool, (key) => pool.connect().then((other) => other.query(INSERT, [key]).finally(() => other.release()))],
+  "Prisma on a plain pool": [withPool, (key) => prisma.order.create({ data: { key } })],
 };
 for (const [name, [order, write]] of Object.entries(writesBeside)) {
   test(`a write beside the transaction is refused: ${name}`, async () => {
@@ -153,17 +164,18 @@ test("an extended client of Prisma writes in a nested transaction", async () => 
   assert.deepEqual([value], await idsOf(key));
 });
 
-test("a write of Prisma beside the transaction of its pool is logged", async () => {
-  logged.length = 0;
-  const key = newKey();
-  await run(key, (execution) =>
-    transactJson(pool, execution, async (connection) => {
-      await connection.query("SELECT 1");
-      await prisma.order.create({ data: { key } });
-    }),
-  );
-  assert.match(logged.join(), /beside its transaction/);
-  assert.equal((await idsOf(key)).length, 1);
+test("a receipt within a step does not let the response of an unfinished saga be stored", async () => {
+  const saga = new Saga<null>("order", async (steps) => {
+    await steps.step("order", async () => void (await withPool(currentExecution() as Execution)));
+    return steps.step("ship", () => new Promise<never>(() => leave()));
+  });
+  let leave = () => {};
+  const impatient = (execution: Execution) =>
+    new Promise<void>((resolve) => {
+      leave = resolve;
+      void saga.run(execution, null);
+    });
+  await assert.rejects(run(newKey(), impatient), /let its key lapse/);
 });
 
 test("work writes nothing after a statement that rolls back", async () => {

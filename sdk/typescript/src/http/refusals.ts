@@ -4,7 +4,7 @@
 import { type HoldfastError, isAccessDenied } from "../client/errors.js";
 import type { Denial, Envelope, Limited } from "../client/types.js";
 import { utf8 } from "../platform/bytes.js";
-import { type Marks, UNKNOWN_OUTCOME, type Unavailable, withMarks } from "./headers.js";
+import { LIMITER_HINT, type Marks, UNKNOWN_OUTCOME, type Unavailable, withMarks } from "./headers.js";
 import type { Rules } from "./rules.js";
 
 /** Why a request gets no response of the application. */
@@ -86,6 +86,7 @@ export function problemResponse(refusal: Refusal, { rules, pages, epoch, challen
     link: code === "key-missing" ? `<${pages}${code}>; rel="describedby"` : undefined,
     ...("limit" in refusal && limitHeaders(refusal)),
     ...(refusal.isOutcomeUnknown && UNKNOWN_OUTCOME),
+    ...(refusal.code === "replay-unavailable" && refusal.status === 429 && !refusal.isOutcomeUnknown && LIMITER_HINT),
   };
   const problem = {
     type: pages + code,

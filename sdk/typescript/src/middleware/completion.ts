@@ -80,7 +80,8 @@ export class Completion {
     const ending =
       chosen?.disposition ?? (isBroken && !died ? judgeBrokenUpload(this.#context.rules) : this.#judge(response, call));
     if (died) this.#report("died");
-    const mayBeTimeout = !chosen && (isFailure(response.status) || ending === "failed");
+    const isUndecided = !chosen || (this.#execution.saga === "running" && ending === "lapses" && !chosen.graceMs);
+    const mayBeTimeout = isUndecided && (isFailure(response.status) || ending === "failed");
     const work = mayBeTimeout ? await exchange.runningWork?.() : undefined;
     if (!work && (ending === "stored" || ending === "stored_failure")) return this.#store(response, ending);
     if (!work && ending === "refused") return this.#refuse(response);
@@ -241,7 +242,9 @@ export class Completion {
       limitMs,
       Promise.race([late, ended ?? late]).then((arrived) => ({ arrived })),
     );
-    if (!end) return;
+    const { saga } = this.#execution;
+    // A retry or a worker continues an unfinished saga, which it cannot once the key is completed.
+    if (!end || (saga && saga !== "finished")) return;
     const { arrived } = end;
     if (arrived && this.#endingOfLate(arrived) === "stored") await this.#recordLate(arrived, false);
     else if (ending === "failed" || ending === "released") await this.#release(true);

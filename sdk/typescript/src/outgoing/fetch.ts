@@ -172,9 +172,10 @@ interface Naming {
 /** A library's random key looks like a stable one of the application, so neither is replaced. */
 function checkOwnKey(headers: Headers, host: string): void {
   const execution = currentScope()?.execution;
+  // No attempt follows one whose key is held, except to resume a saga.
+  if (!execution || (execution.holds && !execution.saga)) return;
   const key = headers.get(KEY_HEADER)?.replaceAll('"', "");
-  if (!execution || !key || key === execution.key || isChildKey(key) || isUuidKey(key) || reportedHosts.has(host))
-    return;
+  if (!key || key === execution.key || isChildKey(key) || isUuidKey(key) || reportedHosts.has(host)) return;
   if (reportedHosts.size === MAX_HOSTS) reportedHosts.clear();
   reportedHosts.add(host);
   execution.log(OWN_KEY, { host });

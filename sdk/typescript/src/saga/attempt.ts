@@ -189,7 +189,12 @@ export class Attempt {
     // A process that was paused after its checkpoint starts nothing.
     if (execution.remainingMs === 0) throw new Error("the lease has expired");
     const step = { key: execution.child(name), fencing: execution.fencing, headers: execution.headersFor(name) };
-    return checkFinished(await runInScope({ execution, stepKey: step.key }, () => act(step)));
+    const scope = { execution, stepKey: step.key, isInStep: true };
+    try {
+      return checkFinished(await runInScope(scope, () => act(step)));
+    } finally {
+      scope.isInStep = false;
+    }
   }
 
   /** Writing also proves that the grant is still the current one. */
