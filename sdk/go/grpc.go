@@ -100,7 +100,7 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 		}
 		reply, ended, refusal := decodeCall(x.target, replay.Envelope)
 		if refusal != nil {
-			markFailure(marks, isFailure(replay.Envelope))
+			markReplay(marks, replay.Envelope)
 			return nil, x.refuse(refusal).grpcError()
 		}
 		x.replayed(marks, replay)

@@ -43,9 +43,12 @@ func NewMiddleware(client *Client, options Options) (*Middleware, error) {
 //
 // The context of a protected request has the caller's values, but not its deadline. It ends with the caller's only once
 // the outcome is known or the work limit has passed.
+//
+// Handler panics if next is a Gin engine, which hides the failures of its handlers: use holdfastgin.
 func (m *Middleware) Handler(next http.Handler) http.Handler {
 	if isFrom(next, "github.com/gin-gonic/gin") {
-		m.advice.Once("the middleware wraps a Gin engine, so a panic that the engine recovers may be stored as a success: use holdfastgin")
+		panic("holdfast: the middleware wraps a Gin engine, so a panic that the engine recovers could be stored as a success: " +
+			"mount it with engine.Use(holdfastgin.Middleware(m)), after gin.Recovery")
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, original *http.Request) {
 		if isSafe(original.Method) && !slices.Contains(m.options.Methods, original.Method) {
@@ -150,7 +153,7 @@ func (x *exchange) replayHTTP(w http.ResponseWriter, r *http.Request, replay *pb
 	case x.Key.isWebhook() && refusal.outcome != nil && refusal.outcome.Status/100 == 2:
 		response = Response{Status: refusal.outcome.Status, Header: http.Header{}}
 	default:
-		markFailure(w.Header(), isFailure(replay.Envelope))
+		markReplay(w.Header(), replay.Envelope)
 		return x.refuse(refusal)
 	}
 	var share memory.Share

@@ -77,7 +77,13 @@ func (x *exchange) replayed(header http.Header, replay *pb.Replay) {
 	done := completionOf(replay.Envelope, nil)
 	done.expires = time.UnixMilli(int64(replay.ExpiresAtUnixMs))
 	x.mark(header, Replayed, done)
-	if replay.Envelope.GetStatus() == http.StatusTooManyRequests && !done.isFailure {
+	markReplay(header, replay.Envelope)
+}
+
+// markReplay adds what a retry has to know about a stored failure or 429, also if it gets a refusal in place of that.
+func markReplay(header http.Header, stored *pb.Envelope) {
+	markFailure(header, isFailure(stored))
+	if stored.GetStatus() == http.StatusTooManyRequests && !isFailure(stored) {
 		header.Set("Idempotency-Hint", "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header")
 	}
 }

@@ -173,11 +173,12 @@ func withOperationHeaders(original *http.Request) (_ *http.Request, isGenerated 
 	return r, false
 }
 
-// checkOwnKey only warns: a library's random key looks like a stable one of the application.
+// checkOwnKey only warns: a library's random key looks like a stable one of the application. No attempt follows
+// one whose key is held.
 func checkOwnKey(r *http.Request, e *Execution) {
 	work := running.Of(r.Context())
 	key := strings.Trim(r.Header.Get(keyHeader), `"`)
-	if e != nil && work != nil && key != "" && key != e.Key && !keys.IsChild(key) && !keys.IsDerivedUUID(key) {
+	if e != nil && !e.Holds && work != nil && key != "" && key != e.Key && !keys.IsChild(key) && !keys.IsDerivedUUID(key) {
 		work.Advice.OnceEach("an outgoing call has a key of its own: if that is random, as in Stripe's library, "+
 			"the next attempt repeats the call, so pass ChildKey of the execution as its key. "+advice.RepeatsCall, "host", r.URL.Host)
 	}

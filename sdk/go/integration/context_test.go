@@ -32,7 +32,7 @@ func TestAGinContextGivesChildKeys(t *testing.T) {
 	engine.POST("/", func(c *gin.Context) {
 		c.String(200, "%s %v", call(holdfast.WithStep(c, "charge")), keys.IsChild(strings.Trim(call(context.WithoutCancel(c.Copy())), `"`)))
 	})
-	address := serve(t, protection(store.Client(t), holdfast.Options{}).Handler(engine))
+	address := serve(t, protection(store.Client(t), holdfast.Options{}).Handler(http.HandlerFunc(engine.ServeHTTP)))
 	check.Equal(t, post(address, "k"), "200 executed "+keys.Quote(keys.Child("k", "charge"))+" true")
 }
 
@@ -44,7 +44,7 @@ func TestASecondCallOfOneURLWithAGinContextAsksForAStep(t *testing.T) {
 		_, err := outgoing.Do(request(c.Request.Context(), bank, ""))
 		c.String(200, "%v", err != nil && strings.Contains(err.Error(), "WithStep"))
 	})
-	check.Equal(t, post(serve(t, protection(store.Client(t), holdfast.Options{}).Handler(engine)), "k"), "200 executed true")
+	check.Equal(t, post(serve(t, protection(store.Client(t), holdfast.Options{}).Handler(http.HandlerFunc(engine.ServeHTTP))), "k"), "200 executed true")
 }
 
 func TestALostExecutionIsLoggedAndARequestWithoutAKeyIsNot(t *testing.T) {
@@ -90,14 +90,18 @@ func TestNotNowOfAnInnerOperationWithAnotherContext(t *testing.T) {
 	check.Equal(t, outer.Verdict, holdfast.Unknown)
 }
 
-func TestAKeyOfALibraryIsLogged(t *testing.T) {
+func TestAKeyOfALibraryIsLoggedIfARetryMayRun(t *testing.T) {
 	bank := serve(t, http.NotFoundHandler())
-	client, logs := logging(t)
-	check.Must(client.Do(t.Context(), job("order"), func(ctx context.Context, e *holdfast.Execution) (holdfast.Response, error) {
-		for i, key := range []string{e.ChildKey("charge"), keys.UUID(e.ChildKey("tip")), keys.New(), keys.New()} {
-			check.Must(new(holdfast.Transport).RoundTrip(request(ctx, bank, key))).Body.Close()
-			check.Equal(t, logs.count("has a key of its own"), []int{0, 0, 1, 1}[i])
-		}
-		return holdfast.Response{}, nil
-	}))
+	for repeatable, want := range map[bool][]int{true: {0, 0, 1, 1}, false: {0, 0, 0, 0}} {
+		client, logs := logging(t)
+		order := job(keys.New())
+		order.Repeatable = repeatable
+		check.Must(client.Do(t.Context(), order, func(ctx context.Context, e *holdfast.Execution) (holdfast.Response, error) {
+			for i, key := range []string{e.ChildKey("charge"), keys.UUID(e.ChildKey("tip")), keys.New(), keys.New()} {
+				check.Must(new(holdfast.Transport).RoundTrip(request(ctx, bank, key))).Body.Close()
+				check.Equal(t, logs.count("has a key of its own"), want[i])
+			}
+			return holdfast.Response{}, nil
+		}))
+	}
 }

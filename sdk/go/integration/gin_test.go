@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -153,11 +154,19 @@ func TestGinScopesKeysByItsOwnAuthentication(t *testing.T) {
 	check.Equal(t, logs.count("WARN"), 0)
 }
 
+func TestAnEngineIsRefusedAsAHandler(t *testing.T) {
+	m := protection(store.Client(t), holdfast.Options{})
+	defer func() {
+		message, _ := recover().(string)
+		check.Equal(t, strings.Contains(message, "holdfastgin.Middleware"), true)
+	}()
+	m.Handler(gin.Default())
+}
+
 func TestARecoveryThatHidesPanicsIsLogged(t *testing.T) {
 	client, logs := logging(t)
-	protection(client, holdfast.Options{}).Handler(gin.Default())
 	engine := gin.New()
 	engine.POST("/", inGin(client, holdfast.Options{}), gin.Recovery())
 	check.Equal(t, post(serve(t, engine), "k"), "200 executed")
-	check.Equal(t, []int{logs.count("use holdfastgin"), logs.count("mount gin.Recovery before")}, []int{1, 1})
+	check.Equal(t, logs.count("mount gin.Recovery before"), 1)
 }

@@ -62,7 +62,7 @@ func TestRouters(t *testing.T) {
 				c.Stream(func(w io.Writer) bool { return check.Must(io.WriteString(w, charge(c.Request))) == 0 })
 			})
 			engine.POST("/fail", func(c *gin.Context) { c.Status(502) })
-			outer.Any("/*path", gin.WrapH(m.Handler(engine)))
+			outer.Any("/*path", gin.WrapH(m.Handler(http.HandlerFunc(engine.ServeHTTP))))
 			return outer
 		},
 		"around echo": func(m *holdfast.Middleware) http.Handler { return m.Handler(echoWith()) },

@@ -73,7 +73,7 @@ func (s shop) ginContextHasReceipt() {
 	engine := gin.New()
 	order := func(c *gin.Context) { check.Must(receipts.Transact(c, s.db, s.options, s.insert)) }
 	engine.POST("/fails", order, func(c *gin.Context) { c.Status(500) })
-	address := serve(s.T, protection(s.client, holdfast.Options{Repeatable: true}).Handler(engine))
+	address := serve(s.T, protection(s.client, holdfast.Options{Repeatable: true}).Handler(http.HandlerFunc(engine.ServeHTTP)))
 	for range 2 {
 		check.Equal(s, post(address+"/fails", "a"), "500 released")
 		check.Equal(s, s.rows("orders"), 1)
@@ -93,7 +93,7 @@ func (s shop) secondTransactionIsAnError() {
 		_, after := receipts.Transact(c.Request.Context(), s.db, s.options, s.insert)
 		check.Equal(s, []error{failed, during, after}, []error{io.EOF, receipts.ErrSecondTransaction, receipts.ErrSecondTransaction})
 	})
-	check.Equal(s, post(serve(s.T, protection(s.client, holdfast.Options{}).Handler(engine)), "k"), "200 executed")
+	check.Equal(s, post(serve(s.T, protection(s.client, holdfast.Options{}).Handler(http.HandlerFunc(engine.ServeHTTP))), "k"), "200 executed")
 	check.Equal(s, s.rows("orders"), 1)
 }
 
