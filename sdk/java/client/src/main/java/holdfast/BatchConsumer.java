@@ -3,13 +3,11 @@ package holdfast;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.Objects.requireNonNull;
 
-import holdfast.internal.ClassNames;
 import holdfast.internal.Deadline;
 import holdfast.internal.KeyAdvice;
 import holdfast.internal.RecentMap;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
-import holdfast.internal.Warnings;
 import java.lang.System.Logger.Level;
 import java.net.URLEncoder;
 import java.time.Duration;
@@ -36,7 +34,6 @@ public final class BatchConsumer<M> {
     private static final int MAX_CONCURRENT_CALLS = 32;
 
     private static final String GROUP = "consumer-group";
-    private static final String HANDLER = "consumer-handler";
     private static final int MAX_BLOCKED_KEYS = 1024;
     /** So that no message spins between a log and its consumer. */
     private static final Duration PAUSE = Duration.ofSeconds(1);
@@ -66,7 +63,10 @@ public final class BatchConsumer<M> {
     /** How often the handler has failed for a key, and how it did last. */
     private record Failures(int count, Exception last) {}
 
-    /** Another consumer group has executed the key of a message, with a handler in another class. */
+    /**
+     * Another consumer group has executed the key of a message. If both do the same work, as after a change of the
+     * group's name, the function for dead letters ignores it.
+     */
     public static final class OtherGroupException extends RuntimeException {
         private static final long serialVersionUID = 1;
 
@@ -139,13 +139,7 @@ public final class BatchConsumer<M> {
      * @hidden
      */
     public Progress consume(List<M> messages, String group) {
-        // The numbers of anonymous classes and of proxies change with any edit.
-        String code = ClassNames.declaring(handler.getClass()).replaceAll("\\d+", "");
-        List<Header> marks = group == null
-                ? List.of()
-                : List.of(
-                        new Header(GROUP, URLEncoder.encode(group, UTF_8)),
-                        new Header(HANDLER, URLEncoder.encode(code, UTF_8)));
+        List<Header> marks = group == null ? List.of() : List.of(new Header(GROUP, URLEncoder.encode(group, UTF_8)));
         var handled = new Envelope(204, marks, new byte[0]);
         List<Delivery> batch =
                 messages.stream().map(message -> new Delivery(message, handled)).toList();
@@ -333,20 +327,17 @@ public final class BatchConsumer<M> {
             }
         }
 
-        /** A group that was renamed has to skip what it has executed, so only other code is refused. */
+        /** One handler class may do other work in each group, so only the program knows whether a skip is right. */
         private void checkGroup(Envelope stored) {
             String own = handled.header(GROUP).orElse(null);
             String first = stored.header(GROUP).orElse(own);
             if (own == null || own.equals(first)) {
                 return;
             }
-            String problem = "a message is skipped, because another consumer group has executed its key: if both have "
-                    + "to run, give their keys different names: group=" + own + " first=" + first + ". A new name "
-                    + KeyAdvice.CHANGES_KEYS;
-            if (stored.header(HANDLER).isPresent() && !stored.header(HANDLER).equals(handled.header(HANDLER))) {
-                throw new OtherGroupException(problem);
-            }
-            Warnings.warn(problem);
+            throw new OtherGroupException("a message is not executed, because another consumer group has executed its "
+                    + "key: group=" + own + " first=" + first + ". If both do the same work, ignore this exception in "
+                    + "the function for dead letters. If both have to run, give their keys different names. A new name "
+                    + KeyAdvice.CHANGES_KEYS);
         }
 
         private boolean run() throws Throwable {

@@ -12,6 +12,9 @@ import java.util.Map;
 /** The headers that say what happened to the key of a response. The epoch may be null. */
 record Marks(Rules rules, String keyLine, String epoch) {
     static final Header UNKNOWN_OUTCOME = new Header("idempotency-outcome", "unknown");
+    static final Header LIMITER_HINT = new Header(
+            "idempotency-hint",
+            "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header");
 
     /** Returns the headers that replace those of the application. A value of null removes one. */
     Map<String, String> of(String status, Instant expiresAt, String unavailable) {
@@ -54,9 +57,7 @@ record Marks(Rules rules, String keyLine, String epoch) {
         if (Envelopes.isFailure(stored)) {
             setFailure(response);
         } else if (stored.status() == 429) {
-            response.setHeader(
-                    "idempotency-hint",
-                    "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header");
+            response.setHeader(LIMITER_HINT.name(), LIMITER_HINT.value());
         }
     }
 

@@ -139,6 +139,8 @@ final class Refusal extends Exception {
         refusal.members.putAll(Json.object("reason", reason, "response", response));
         if (Envelopes.isFailure(stored)) {
             refusal.headers.add(Marks.UNKNOWN_OUTCOME);
+        } else if (stored.status() == 429) {
+            refusal.headers.add(Marks.LIMITER_HINT);
         }
         if (isSealed) {
             refusal.members.put("sealed", true);

@@ -218,7 +218,9 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
                 Warnings.warnWithStack("an outgoing call has the key of an earlier call, and is not executed again: "
                         + "unless it is a retry, give it its own step. " + KeyAdvice.REPEATS_CALL);
             }
-        } else if (!isDerived(own, execution) && originsWithOwnKeys.put(origin, true) == null) {
+        } else if (!execution.grant().facts().holds()
+                && !isDerived(own, execution)
+                && originsWithOwnKeys.put(origin, true) == null) {
             Warnings.warn("an outgoing call has a key of its own: if that is random, the next attempt repeats "
                     + "the call, so pass childKey(step) of the execution as its key. " + KeyAdvice.REPEATS_CALL
                     + ": origin=" + origin);

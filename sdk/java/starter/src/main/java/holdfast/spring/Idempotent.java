@@ -37,8 +37,9 @@ public @interface Idempotent {
     long workLimitMillis() default 300_000;
 
     /**
-     * Exceptions which mean that nothing was executed. After any other, and after one that has released the key of an
-     * inner call, the key is held, unless the method is {@link #repeatable}.
+     * Exceptions which mean that nothing was executed. After any other, after one for which the method's transaction
+     * commits, and after one that has released the key of an inner call, the key is held, unless the method is
+     * {@link #repeatable}.
      */
     Class<? extends Throwable>[] releaseFor() default {};
 

@@ -82,19 +82,10 @@ final class MethodJob {
             }
             return result;
         } catch (Throwable e) {
-            if (execution.disposition().isEmpty() && method.statesNoEffect(e, execution) && !runs.hasEarlierEffect()) {
+            if (execution.disposition().isEmpty() && runs.statesNoEffect(e) && !runs.hasEarlierEffect()) {
                 execution.setDisposition(Disposition.RELEASED);
-                warnIfCommitted(invocation, e);
             }
             throw e;
-        }
-    }
-
-    private void warnIfCommitted(ProxyMethodInvocation invocation, Throwable error) {
-        TransactionAttribute transaction = AdviceOrder.innerTransaction(invocation);
-        if (transaction != null && !transaction.rollbackOn(error)) {
-            method.warn("releases its key for " + error.getClass().getName()
-                    + ", after which its transaction commits: name it in rollbackFor too");
         }
     }
 

@@ -8,7 +8,6 @@ import holdfast.Disposition;
 import holdfast.Execution;
 import holdfast.HoldfastClient;
 import holdfast.internal.Json;
-import holdfast.internal.Logged;
 import holdfast.junit.HoldfastExtension;
 import holdfast.spring.HoldfastAutoConfiguration;
 import holdfast.spring.IdempotentListener;
@@ -30,7 +29,6 @@ import java.util.concurrent.TimeUnit;
 import java.util.stream.Collectors;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
-import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
@@ -43,7 +41,6 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.ExtendWith;
-import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
@@ -62,9 +59,6 @@ class KafkaTest {
     private static final int PAYMENTS_PER_ROUND = 400;
     private static final List<String> SIGNALS = List.of("KILL", "STOP", "KILL", "TERM", "KILL");
     private static Broker broker;
-
-    @RegisterExtension
-    final Logged logged = new Logged();
 
     private final Random random = new Random(Seeded.SEED);
     private final List<Program> consumers = new ArrayList<>();
@@ -168,39 +162,20 @@ class KafkaTest {
     }
 
     @Test
-    void aRecordThatAnotherGroupHasExecutedIsLogged() throws Exception {
-        var listener = new IdempotentListener<String, String>(
-                client, record -> Jobs.job(record.value()), (record, execution) -> {}, (record, error) -> {});
-        send(0, "order");
-        try (var billing = listen(listener, "billing");
-                var mail = listen(listener, "mail")) {
-            eventually("a group logs the skip", () -> logged.text().contains("another consumer group"));
-        }
-        assertThat(logged.text()).contains("=billing", "=mail");
-    }
-
-    @Test
-    void aRecordThatAnotherGroupHasExecutedWithOtherCodeIsADeadLetter() throws Exception {
-        class Mail implements BatchConsumer.Handler<ConsumerRecord<String, String>> {
-            @Override
-            public void handle(ConsumerRecord<String, String> record, Execution execution) {}
-        }
+    void aRecordThatAnotherGroupHasExecutedIsADeadLetter() throws Exception {
         List<Exception> dead = new CopyOnWriteArrayList<>();
-        var bills = new IdempotentListener<String, String>(
+        var listener = new IdempotentListener<String, String>(
                 client,
                 record -> Jobs.job(record.value()),
                 (record, execution) -> {},
                 (record, error) -> dead.add(error));
-        var mails = new IdempotentListener<String, String>(
-                client, record -> Jobs.job(record.value()), new Mail(), (record, error) -> dead.add(error));
         send(0, "order");
-        try (var billing = listen(bills, "bills");
-                var mail = listen(mails, "mails")) {
-            eventually(
-                    "a group gives the record up",
-                    () -> !dead.isEmpty() || logged.text().contains("is skipped"));
+        try (var billing = listen(listener, "billing");
+                var mail = listen(listener, "mail")) {
+            eventually("a group gives the record up", () -> !dead.isEmpty());
         }
-        assertThat(dead).singleElement().asString().contains("=bills", "=mails");
+        assertThat(dead).singleElement().isInstanceOf(BatchConsumer.OtherGroupException.class);
+        assertThat(dead.get(0)).hasMessageContainingAll("=billing", "=mail");
     }
 
     private ConfigurableApplicationContext listen(IdempotentListener<String, String> listener, String group) {

@@ -51,7 +51,7 @@ class EndingsTest {
     }
 
     @ParameterizedTest
-    @ValueSource(ints = {201, 403, 500})
+    @ValueSource(ints = {201, 403, 429, 500})
     void aResponseWithTooManyHeadersStoresItsOutcome(int status, HoldfastClient client) throws Exception {
         try (var service = serve(client, (request, response) -> {
             response.setStatus(status);
@@ -63,6 +63,7 @@ class EndingsTest {
             Envelope retry = service.post("/", "k", BODY);
             assertThat(retry.text()).contains("replay-unavailable");
             assertThat(retry.header("idempotency-outcome").isPresent()).isEqualTo(status == 500);
+            assertThat(retry.header("idempotency-hint").isPresent()).isEqualTo(status == 429);
         }
     }
 

@@ -300,11 +300,14 @@ class IdempotentTest {
     }
 
     @Test
-    void aListedExceptionThatCommitsIsLogged() {
+    void aListedExceptionThatCommitsReleasesNothing() {
+        List<Boolean> flags = new ArrayList<>();
         assertThatThrownBy(() -> orders.placeApart("bed", () -> {
+                    flags.add(Execution.current().orElseThrow().isPossibleDuplicate());
                     throw new IOException();
                 }))
                 .isInstanceOf(IOException.class);
+        assertThat(flags).containsExactly(false, true);
         assertThat(logged.text()).contains("name it in rollbackFor");
     }
 

@@ -23,6 +23,7 @@ import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
 import org.springframework.web.client.RestClient;
 
@@ -91,10 +92,11 @@ class OutgoingTest {
         }
     }
 
-    @Test
-    void aKeyOfALibraryIsLogged(HoldfastClient client) throws Exception {
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void aKeyOfALibraryIsLoggedIfARetryMayRun(boolean repeatable, HoldfastClient client) throws Exception {
         try (var service = new ScriptedServer(request -> Envelope.of(201))) {
-            client.run(Jobs.job(), execution -> {
+            client.run(Jobs.job().withRepeatable(repeatable), execution -> {
                 String child = execution.childKey("charge");
                 for (String key : List.of(child, Keys.uuid(child), "random")) {
                     assertThat(logged.text()).isEmpty();
@@ -107,7 +109,7 @@ class OutgoingTest {
                 return Jobs.PAID;
             });
         }
-        assertThat(logged.text()).contains("has a key of its own");
+        assertThat(logged.text().contains("has a key of its own")).isEqualTo(repeatable);
     }
 
     @Test
