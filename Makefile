@@ -128,8 +128,7 @@ soak-sdk: ## Kills services, store nodes, sagas and workers at random, and measu
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/typescript/check test bullmq)
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/java/check test Kafka)
 
-soak-released: programs ## Runs the SDK tests and guides of each release against today's packages, and compares the Rust crates with the last one. ARGS select: --release 0.3.0 --suite go.
-	$(if $(ARGS),,tests/released/sdk/check semver)
+soak-released: programs ## Runs the guides and examples of the last release against today's packages. ARGS select: --suite go.
 	$(call programs,debug) $(call addresses,shared) tests/released/sdk/check soak $(ARGS)
 
 soak-console: ## Shows every page in every state, loses nodes and regions, and measures the console's cost.

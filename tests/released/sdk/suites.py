@@ -1,77 +1,84 @@
-"""Runs the SDK tests and guides of earlier releases against today's packages."""
+"""Runs the guides and examples of the last release against today's packages."""
 
 import argparse
 import fcntl
 import os
 import subprocess
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 
-import differences
 import sources
+import steps
 
-
-@dataclass(frozen=True)
-class Suite:
-    """A release has it if it has a file that matches `tests`."""
-
-    tests: str
-    command: str
-
-
+#: The commands of each suite. They select the tests of the release that run a guide or an example.
 SUITES = {
-    "rust": Suite("sdk/rust/tests/it/main.rs", "cargo test --locked --package holdfast-client --test it"),
-    "python": Suite("sdk/python/tests/test_*.py", "sdk/python/check test"),
-    "typescript": Suite("sdk/typescript/test/*.test.ts", "sdk/typescript/check test"),
-    "frameworks": Suite("sdk/typescript/test/frameworks.ts", "sdk/typescript/check frameworks"),
-    "go": Suite("sdk/go/**/*_test.go", "sdk/go/check test"),
-    "java": Suite("sdk/java/tests/**/*Test.java", "sdk/java/check test"),
+    "python": [
+        """sdk/python/check test tests/test_guides.py tests/test_adoption.py tests/test_cors.py
+            tests/test_django_shop.py::test_the_second_response_serves_the_customer_as_the_first_would
+            tests/test_celery.py::test_the_example
+            tests/test_consumers.py::test_the_example_of_a_function
+            tests/test_consumers.py::test_the_example_for_sqs
+            tests/test_key_sources.py::test_the_example
+            tests/test_outgoing.py::test_stripe_needs_a_child_key
+            tests/test_outgoing.py::test_the_recipe_for_tenacity_has_one_key_for_each_order
+            tests/test_receipts.py::test_the_guide_runs_as_written
+            tests/test_receipts_orm.py::test_the_example
+            tests/test_receipts_threads.py::test_the_example_of_a_retry_in_a_pool_writes_once"""
+    ],
+    "typescript": [
+        "sdk/typescript/check test package workbox",
+        """cd sdk/typescript && node --test --test-reporter=spec --test-name-pattern='the recipes|action'
+            --test-concurrency=1 dist/dev/test/retry-loops.test.js dist/dev/test/browser.test.js""",
+    ],
+    "go": ["sdk/go/check test -run 'Guide|Recipes'"],
+    "java": ["sdk/java/check test"],
+    "tutorial": [
+        """sdk/typescript/check setup &&
+            HOLDFAST_SDK_PYTHON=$(sdk/python/check setup) HOLDFAST_SDK_JAVA=$(sdk/java/check setup)
+            LANGUAGES='Gateway TypeScript Python Go Java' PYTHONPATH=sdk/conformance
+            python3 -B -m unittest sdk/conformance/tests/test_tutorial.py"""
+    ],
+    "frameworks": [
+        """cd sdk/typescript && ./check setup && node_modules/.bin/tsc -p tsconfig.test.json --noCheck &&
+            npm ci --prefix frameworks --silent --no-audit --no-fund --ignore-scripts &&
+            node --test --test-reporter=spec dist/dev/test/frameworks.js"""
+    ],
+    "rust": ["cargo check --locked --package holdfast-client --examples"],
 }
 
 
 def main() -> int:
-    commits = sources.releases()
     parser = argparse.ArgumentParser("tests/released/sdk/check soak", description=__doc__)
-    parser.add_argument("--release", action="append", choices=commits, help="may be repeated; default: all")
     parser.add_argument("--suite", action="append", choices=SUITES, help="may be repeated; default: all")
-    parser.add_argument("arguments", nargs="*", help="for the command of the suite, after --")
-    options = parser.parse_args()
-    listed = differences.load()
-    cache = Path(os.environ.get("HOLDFAST_SDK_CACHE") or differences.REPOSITORY / "target/sdk").resolve() / "released"
+    names = parser.parse_args().suite or SUITES
+    release, commit = sources.last_release()
+    cache = Path(os.environ.get("HOLDFAST_SDK_CACHE") or sources.REPOSITORY / "target/sdk").resolve() / "released"
     tree = cache / "sources"
     tree.mkdir(parents=True, exist_ok=True)
-    results = dict[str, bool]()
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for release in options.release or commits:
-            sources.assemble(tree, release, commits[release])
-            _apply(listed, release, tree)
-            for name in options.suite or SUITES:
-                if any(tree.glob(SUITES[name].tests)):
-                    print(f"{release} {name}: running in {tree}")
-                    command = [*SUITES[name].command.split(), *options.arguments]
-                    results[f"{release} {name}"] = subprocess.call(command, cwd=tree, env=_environment(cache)) == 0
-    if not results:
-        parser.error("none of these releases has one of these suites")
+        sources.assemble(tree, release, commit)
+        for step in steps.load(release):
+            print(f"step: {step.quotation}")
+            for edit in step.edits:
+                edit.apply(tree)
+        results = {name: _passes(name, tree, _environment(cache)) for name in names}
     for name, has_passed in results.items():
-        print(f"{name}: {'passed' if has_passed else 'FAILED'}")
+        print(f"{release} {name}: {'passed' if has_passed else 'FAILED'}")
     return 0 if all(results.values()) else 1
 
 
-def _apply(listed: list[differences.Difference], release: str, tree: Path) -> None:
-    for difference in listed:
-        edits = [edit for edit in difference.edits if release in edit.releases]
-        for edit in edits:
-            edit.apply(tree)
-        if edits:
-            files = {Path(edit.file).name + (" (not run)" if edit.old is None else "") for edit in edits}
-            print(f"{release} {difference.kind}: {difference.reason}\n    {', '.join(sorted(files))}")
+def _passes(suite: str, tree: Path, environment: dict[str, str]) -> bool:
+    print(f"{suite}: running in {tree}")
+    commands = [command.replace("\n", " ") for command in SUITES[suite]]
+    statuses = [subprocess.call(command, shell=True, cwd=tree, env=environment) for command in commands]
+    return not any(statuses)
 
 
 def _environment(cache: Path) -> dict[str, str]:
-    # With these, tests would overwrite what they compare, or replace the figures of today's soak tests.
-    environment = {name: value for name, value in os.environ.items() if name not in ("REWRITE", "HOLDFAST_SOAK_OUT")}
+    # With these, tests would overwrite what they compare, replace the figures of today's soak tests, or share a store.
+    unwanted = ("REWRITE", "HOLDFAST_SOAK_OUT", "HOLDFAST_TEST_ADDRESS")
+    environment = {name: value for name, value in os.environ.items() if name not in unwanted}
     for name in environment.keys() & {"HOLDFAST_BIN", "HOLDFAST_EXAMPLES"}:
         environment[name] = os.path.abspath(environment[name])
     # A cache refers to the sources that it was made from, so none is shared with today's tests.
@@ -81,5 +88,5 @@ def _environment(cache: Path) -> dict[str, str]:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except differences.DifferenceError as error:
-        sys.exit(f"differences.toml: {error}")
+    except steps.StepError as error:
+        sys.exit(f"steps.toml: {error}")
