@@ -27,6 +27,8 @@ pub struct OperationRequest<'a> {
     pub envelope: Option<&'a api::Envelope>,
     /// The log position that the response may not be older than.
     pub seen: Option<u64>,
+    /// Lets a lapsed key be granted again, unless the cluster's severity insists on holding it.
+    pub repeatable: bool,
 }
 
 /// The result of an operation.
@@ -55,7 +57,7 @@ impl OperationResult {
 /// Invokes one operation.
 pub async fn invoke(client: &Client, sent: OperationRequest<'_>) -> Result<OperationResult, CallError> {
     let tenant = TENANT.to_owned();
-    let OperationRequest { key, call, token, envelope, seen } = sent;
+    let OperationRequest { key, call, token, envelope, seen, repeatable } = sent;
     match call {
         Call::Reserve { nonce, request, lease_ms } => client
             .reserve(api::ReserveRequest {
@@ -68,6 +70,7 @@ pub async fn invoke(client: &Client, sent: OperationRequest<'_>) -> Result<Opera
                 lease_ms: Some(lease_ms),
                 wait_ms: None,
                 seen,
+                repeatable,
                 ..Default::default()
             })
             .await

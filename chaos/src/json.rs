@@ -68,6 +68,7 @@ pub fn reserve(request: &api::ReserveRequest) -> Value {
         "lease_ms": request.lease_ms,
         "wait_ms": request.wait_ms,
         "seen": request.seen,
+        "repeatable": request.repeatable.then_some(true),
     }))
 }
 

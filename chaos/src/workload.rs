@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -61,6 +61,8 @@ pub struct Workload {
     target: watch::Receiver<Target>,
     ended: watch::Receiver<bool>,
     on_lapse: OnLapse,
+    /// Whether each Reserve says `repeatable`.
+    pub(crate) is_repeatable: AtomicBool,
     /// The nodes are in several regions, each with log positions of its own.
     has_several_regions: bool,
     seed: u64,
@@ -103,6 +105,7 @@ impl Workload {
             target,
             ended: over,
             on_lapse,
+            is_repeatable: true.into(),
             has_several_regions: is_apart,
             seed,
             history: Mutex::default(),
@@ -469,7 +472,8 @@ impl Worker {
         let many = self.workload.has_several_nodes();
         let seen = self.random.random_bool(0.3).then(|| self.workload.seen_position(key)).flatten();
         let token = grant.map(|grant| grant.text.clone()).unwrap_or_default();
-        let sent = OperationRequest { key: key_text(key), call, token, envelope, seen };
+        let repeatable = self.workload.is_repeatable.load(Ordering::Relaxed);
+        let sent = OperationRequest { key: key_text(key), call, token, envelope, seen, repeatable };
         let deadline = if many { RESPONSE_TIMEOUT_AMONG_NODES } else { RESPONSE_TIMEOUT };
         let known = self.workload.epochs().clone();
         let invoked_ns = clock::now_ns();

@@ -45,8 +45,18 @@ impl RunningWorkload {
 
     /// Like [`RunningWorkload::start`], with `many` clients.
     pub fn start_clients(cluster: &Cluster, on_lapse: OnLapse, seed: u64, many: u64) -> Self {
+        Self::spawn(cluster, on_lapse, seed, many, true)
+    }
+
+    /// Starts clients for nodes before 0.10.0, which refuse `repeatable` in JSON. The cluster needs a policy with `regrant`.
+    pub fn start_before_upgrade(cluster: &Cluster, seed: u64) -> Self {
+        Self::spawn(cluster, OnLapse::Regrant, seed, WORKERS, false)
+    }
+
+    fn spawn(cluster: &Cluster, on_lapse: OnLapse, seed: u64, many: u64, is_repeatable: bool) -> Self {
         let (end, over) = watch::channel(false);
         let workload = Workload::new(seed, on_lapse, cluster.target(), over, cluster.has_several_regions());
+        workload.is_repeatable.store(is_repeatable, std::sync::atomic::Ordering::Relaxed);
         let mut workers = JoinSet::new();
         for number in 0..many {
             workers.spawn(workload.worker(number).run());

@@ -78,7 +78,7 @@ pub(crate) fn reserve(name: &str) -> ReserveCall {
         only_compares: false,
         caller: None,
         is_shared: false,
-        is_repeatable: false,
+        is_repeatable: true,
         path: None,
     }
 }

@@ -122,7 +122,8 @@ def test_a_policy_without_an_operation_is_named_with_the_flag_that_helps(
     [
         ('severity = "critical"', ["the first response", "is not executed again"]),
         ('severity = "critical"\nresponse.outcome_only = true', ["replay-unavailable", "is not executed again"]),
-        ('severity = "high"', ["breaks off"]),
+        ('severity = "high"', ["is not executed again"]),
+        ('severity = "high"\non_lapse = "regrant"', ["breaks off"]),
         ('severity = "medium"', ["breaks off", "unavailable"]),
         ('severity = "low"', ["breaks off", "unavailable", "another region"]),
     ],

@@ -230,6 +230,7 @@ def test_no_scenario_is_invented(shop: Shop, bank: int, processes: Processes) ->
 
 def test_the_file_has_the_last_drill_and_both_policies_but_no_other_key(shop: Shop) -> None:
     shop.node.run("drill", *SIGNED)
+    shop.node.run("ctl", "policy", "apply", shop.write_policy("regrant"), "--shorten", *SIGNED)
     for key in ("order-7", "unrelated"):
         reserve = {"tenant": "shop", "key": key, "endpoint": "POST /v1/charges", "fingerprint": "aa", "lease_ms": 1000}
         shop.node.post("/v1/reserve", reserve)

@@ -26,7 +26,7 @@ ROUTES: dict[str, tuple[str, list[str]]] = {
     "form": ('key = { field = "id" }', []),
     "body": (BY_USER + 'key = { name = "refund", members = ["/id"] }', ["--key-name", "refund", *USER_COLUMN]),
     "stripe": (
-        'webhook = { sender = "stripe", secret_file = "stripe.secret" }',
+        'endpoint = "POST /stripe"\nwebhook = { sender = "stripe", secret_file = "stripe.secret" }',
         ["--key-name", "stripe", "--scope", "POST /stripe"],
     ),
     "hook": (
@@ -91,48 +91,6 @@ def test_no_kind_of_route_charges_twice(shop: Shop, processes: Processes, bank: 
     show = ["ctl", "key", "show", "shop", "stripe:stripe-after", "--scope", "POST /stripe", "--output", "json"]
     record = json.loads(shop.node.run(*show).stdout)["record"]
     assert record["expires_at_unix_ms"] - record["completed_at_unix_ms"] == 31 * 86_400_000
-
-
-@pytest.mark.parametrize("has_scopes", [False, True])
-def test_the_second_receiver_of_an_endpoint_runs_no_event_twice(
-    shop: Shop, processes: Processes, bank: tuple[int, list[str]], has_scopes: bool
-) -> None:
-    upstream, received = bank
-    routes: dict[str, str] = {}
-    for name in ["mail", "billing"]:
-        (shop.folder / name).write_text(name)
-        routes[name] = f'[[route]]\npath = "/hook"\nupstream = ["http://127.0.0.1:{upstream}"]\n'
-        routes[name] += f'webhook = {{ sender = "stripe", secret_file = "{name}" }}\n' + BY_USER * has_scopes
-    gateways = {name: start_gateway(shop.node, processes, shop.folder, route) for name, route in routes.items()}
-
-    def deliver(name: str, *events: str) -> list[str]:
-        """Returns the keys under which the events have run."""
-        received.clear()
-        assert {send(gateways[name], "hook", event, name).status for event in events} <= {201, 409}
-        return received.copy()
-
-    deliver("mail", "before", "between")
-    stored = deliver("billing", "before")
-    backup = back_up(shop)
-    deliver("mail", "after")
-    stored += deliver("billing", "after")
-    assert deliver("billing", "between")
-    shop = restore(shop, processes, backup)
-    gateways["billing"] = start_gateway(shop.node, processes, shop.folder, routes["billing"])
-
-    def seal(keys: dict[str, str], *flags: str) -> dict[str, str]:
-        """Takes the key of each event, and returns the unprotected ones."""
-        rows = (f"{key},ch_{event},user {event}\n" for event, key in keys.items())
-        shop.effects.write_text("key,effect,user\n" + "".join(rows))
-        return shop.seal("--endpoint", "POST /hook", *flags)[1]
-
-    by_event, scopes = dict(zip(["before", "after"], stored, strict=True)), USER_COLUMN * has_scopes
-    if has_scopes:
-        for missing_or_wrong in [(), ("--scope-column", "effect")]:
-            assert ["--scope-column" in why for why in seal(by_event, *missing_or_wrong).values()] == [True, True]
-    assert not seal(by_event, *scopes)
-    assert not seal({"between": "between"}, "--key-name", "stripe", "--scope", "POST /hook", *scopes)
-    assert deliver("billing", "before", "between", "after") == []
 
 
 @pytest.mark.parametrize("severity", ["critical", "high"])

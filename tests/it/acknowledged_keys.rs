@@ -62,6 +62,7 @@ pub(crate) fn reserve(number: u64, nonce: u64) -> api::ReserveRequest {
         fingerprint: Some(payload::fingerprint(Request(0))),
         nonce: nonce.to_be_bytes().to_vec().into(),
         lease_ms: Some(LEASE_MS),
+        repeatable: true,
         ..Default::default()
     }
 }

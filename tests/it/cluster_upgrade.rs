@@ -38,6 +38,13 @@ async fn versions(cluster: &mut Cluster) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&cluster.ctl(1, &["upgrade", "--output", "json"]).await?)?)
 }
 
+/// Starts clients whose retries rely on `regrant`, after the step that the page on upgrades gives for them.
+async fn start_work_before_upgrade(cluster: &Cluster, seed: u64) -> anyhow::Result<RunningWorkload> {
+    let policy = format!("[policy.a]\nendpoints = ['{}']\nseverity = 'high'\non_lapse = 'regrant'", payload::ENDPOINT);
+    policies::apply(cluster.addresses(1)?.api, 0, &policy).await?;
+    Ok(RunningWorkload::start_before_upgrade(cluster, seed))
+}
+
 fn identity_format(cluster: &Cluster, node: u64) -> anyhow::Result<Option<u8>> {
     Ok(std::fs::read(cluster.data_dir(node).join("identity"))?.first().copied())
 }
@@ -193,7 +200,7 @@ async fn replace_program(cluster: &mut Cluster, node: u64, program: &Path) -> an
 async fn upgrade_under_load(config: ClusterConfig, from: &str) -> anyhow::Result<()> {
     let (seed, released, current) = (harness::seed(97)?, released_program(from)?, harness::binary()?);
     cluster::with_cluster(config.program(&released), async |cluster| {
-        let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
+        let work = start_work_before_upgrade(cluster, seed).await?;
         let mut nemesis = NodeNemesis::new(seed);
         for program in [&current, &released, &current] {
             nemesis.wait_without_fault().await;
@@ -311,7 +318,7 @@ async fn switch_to_registration(
             until_granted(cluster, 2, home).await?;
         }
         let before = KeysOfFixedHomes::make(cluster, &mut random).await?;
-        let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
+        let work = start_work_before_upgrade(cluster, seed).await?;
         upgrade(cluster).await?;
         let refused = cluster.ctl(1, &ENABLE).await.map_err(|error| format!("{error:#}"));
         ensure!(refused.as_ref().is_err_and(|why| why.contains("upgrade finish")), "{refused:?}");

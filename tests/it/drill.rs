@@ -200,7 +200,8 @@ const TAMPERINGS: [(&str, Tampering, &str); 5] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broken_promise_is_found_by_its_steps() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
-    let node = place.start().run().await?;
+    // Under this severity the attempt after a crash is flagged.
+    let node = place.start().flag("--severity", "medium").run().await?;
     let drills = TAMPERINGS.map(async |(what, lie, steps)| {
         let (address, _serving) = tampering_proxy(node.address(), lie)?;
         let (ended, text) = drill(&address.to_string(), &[]).await?;

@@ -31,6 +31,7 @@ const POLICIES: &str = r#"
     [policy.orders]
     endpoints = ["POST /v1/orders"]
     severity = "high"
+    on_lapse = "regrant"
     stage = "required"
     lease = "1s"
 "#;

@@ -76,6 +76,7 @@ impl ReserveCall {
             client_version: self.client_version.clone(),
             lease_ms: Some(self.lease_ms),
             wait_ms: self.wait_ms,
+            repeatable: true,
             ..Default::default()
         }
     }

@@ -261,6 +261,7 @@ async fn a_contract_has_the_resolved_policy_and_an_etag_that_changes_with_it() -
         "policy": "orders", "revision": 1, "severity": "critical", "stage": "strict", "consistency": "home",
         "fail": "closed", "on_lapse": "hold", "lease_ms": 5_000, "retention_ms": 604_800_000, "statuses": [201],
         "headers": ["location"], "max_body_bytes": 262_144, "fingerprint_headers": ["x-account"],
+        "hold_by_default": false,
     });
     ensure!(changed.json()? == expected && changed.header("etag") != Some(etag), "{}", changed.json()?);
     node.stop().await

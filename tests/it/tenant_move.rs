@@ -304,7 +304,7 @@ async fn a_client_of_both_clusters_has_the_flags_and_checkpoints_of_each() -> an
     move_tenant(source, target, "--finish", "has moved").await?;
     let new = Client::builder().nodes([target.address().to_string()]).connect().await?;
     let both = Client::builder().nodes([source.address().to_string()]).move_to(id, new.clone()).connect().await?;
-    let reserve = |key: &str| Reserve::new("shop", key).digest("job");
+    let reserve = |key: &str| Reserve::new("shop", key).digest("job").repeatable();
     let granted = async |client: &Client, key: &str| -> anyhow::Result<Grant> {
         harness::until("the key is granted", harness::START_DEADLINE, async || {
             match client.reserve(reserve(key).wait(Duration::from_secs(5))).await? {

@@ -125,7 +125,9 @@ fn has_tagged_key(order: OrderNumber) -> bool {
 }
 
 fn reserve_request(order: OrderNumber, key: &str) -> Reserve {
-    Reserve::new(SHOP, key).digest(order.to_be_bytes().to_vec()).endpoint("POST /payments").lease(LEASE)
+    // A flagged attempt looks for the first charge.
+    let reserve = Reserve::new(SHOP, key).repeatable();
+    reserve.digest(order.to_be_bytes().to_vec()).endpoint("POST /payments").lease(LEASE)
 }
 
 impl RegionService {

@@ -103,7 +103,7 @@ fn keys_are_compared_with_each_other() {
 #[test]
 fn a_release_that_the_policy_does_not_explain_is_also_tried_with_a_success() {
     for (severity, on_lapse, statuses) in
-        [(Severity::High, "regrant", json!([500])), (Severity::Critical, "hold", json!([500, 201]))]
+        [(Severity::Medium, "regrant", json!([500])), (Severity::Critical, "hold", json!([500, 201]))]
     {
         let scenarios = scenarios(&facts(vec![key("a", "granted 1.1, released 1.1, granted 1.2", severity)]));
         assert_eq!(scenarios[0]["each"]["status"], statuses);

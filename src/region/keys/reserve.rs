@@ -220,10 +220,13 @@ impl<'a> ReserveRun<'a> {
         let doubt = served.doubt(&self.terms, earlier_epochs, self.is_client_ahead);
         let mut command =
             reserve_command(call, record.as_ref(), (served.scope.epoch(), self.terms.policy.terms), doubt);
-        let resumed = record.as_ref().filter(|_| self.terms.resumes_sagas).and_then(Record::as_resumable_saga);
-        let decided = resumed.as_ref().or(record.as_ref());
-        let preview = partition.read(partition.group.preview(&call.key, &call.endpoint, decided, &command))?;
-        if resumed.is_some() {
+        // In a block, so that the copy of the record does not enlarge this future.
+        let (preview, resumes_saga) = {
+            let resumed = record.as_ref().filter(|_| self.terms.resumes_sagas).and_then(Record::as_resumable_saga);
+            let decided = resumed.as_ref().or(record.as_ref());
+            (partition.read(partition.group.preview(&call.key, &call.endpoint, decided, &command))?, resumed.is_some())
+        };
+        if resumes_saga {
             // Apply would refuse a Reserve of the held key, so the retry claims it as a worker would.
             let (nonce, lease_ms) = (call.nonce.clone(), Some(self.terms.policy.terms.lease_ms));
             command.kind = CommandKind::Claim {

@@ -126,8 +126,8 @@ fn finding(missed: &MissedPolicy) -> Option<Finding> {
             format!(
                 "The policy {policy} lists {target}, but a gateway or middleware passes such requests on unprotected"
             ),
-            "Every retry runs again, without a flag. Add the method to `protect` of the gateway, or to `methods` of the \
-            middleware: by default they protect only POST and PATCH. If it is listed there, the route or the middleware \
+            "Every retry runs again, without a flag. To require a key, add the method to `protect` of the gateway, or to \
+            `methods` of the middleware. If it is listed there, the route or the middleware \
             sets the stage `off`.",
         ),
         Cause::UnnamedJob => (

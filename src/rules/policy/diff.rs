@@ -175,7 +175,7 @@ mod tests {
             (
                 "[policy.a]\nendpoints = [\"x\"]\nseverity = \"critical\"\n",
                 "",
-                &["a - [x] severity critical high !; on_lapse hold regrant !; retention 7d 3d !"],
+                &["a - [x] severity critical high !; retention 7d 3d !"],
             ),
             (
                 a,
@@ -188,12 +188,12 @@ mod tests {
             (
                 critical,
                 &format!("{critical}[policy.t]\nendpoints = [\"*\"]\ntenants = [\"acme\"]\nseverity = \"high\"\n"),
-                &["c t [x* of acme, xy of acme] severity critical high !; on_lapse hold regrant !; retention 7d 3d !"],
+                &["c t [x* of acme, xy of acme] severity critical high !; retention 7d 3d !"],
             ),
             (
                 critical,
                 &format!("{critical}[policy.p]\nendpoints = [\"*zz\"]\nseverity = \"high\"\n"),
-                &["c p [x*zz] severity critical high !; on_lapse hold regrant !; retention 7d 3d !"],
+                &["c p [x*zz] severity critical high !; retention 7d 3d !"],
             ),
             (
                 a,

@@ -15,11 +15,13 @@ pub(crate) fn without_user_data<P: PartialEq>(
     policy_of: impl Fn(&EndpointName) -> P,
 ) -> Option<EndpointName> {
     let (start, path) = name.as_str().split_once('/').filter(|(start, _)| start.contains(' '))?;
-    if !path.split('/').any(is_user_data) {
-        return None;
-    }
+    // A small number at the start or after `api` is a version, as in `/2/tweets` and `/rest/api/3/issue`.
+    let is_version = |(before, segment): (&str, &str)| before == "api" && segment.len() <= 2;
+    let pairs = std::iter::once("api").chain(path.split('/')).zip(path.split('/'));
+    let mut places = pairs.enumerate().filter(|(_, pair)| is_user_data(pair.1) && !is_version(*pair)).peekable();
+    places.peek()?;
     let (policy, mut segments, mut general) = (policy_of(name), Vec::from_iter(path.split('/')), None);
-    for (place, _) in path.split('/').enumerate().filter(|(_, segment)| is_user_data(segment)) {
+    for (place, _) in places {
         let mut tried = segments.clone();
         tried.splice(place..=place, [ID]);
         let renamed = EndpointName::parse(&format!("{start}/{}", tried.join("/"))).ok();
@@ -61,7 +63,7 @@ fn is_random(word: &str) -> bool {
     let capitals = count(|a, b| a.is_ascii_lowercase() && b.is_ascii_uppercase());
     let doubled_capitals = count(|a, b| a.is_ascii_uppercase() && b.is_ascii_uppercase());
     numbers + inner_numbers >= 2
-        || (capitals + doubled_capitals) * 3 > word.len()
+        || (capitals + doubled_capitals) * 3 > word.len() + 1
         || (word.len() >= 20 && (capitals == 0 || numbers > 0 && doubled_capitals > 1))
 }
 
@@ -84,7 +86,7 @@ mod tests {
         for segment in segments.split(' ') {
             assert_eq!(of(&format!("POST /invite/{segment}/accept"), |_| false), "POST /invite/{id}/accept");
         }
-        assert_eq!(of("PUT shop.example/7/8", |_| false), "PUT shop.example/{id}/{id}");
+        assert_eq!(of("PUT shop.example/2/7/8", |_| false), "PUT shop.example/2/{id}/{id}");
     }
 
     #[test]
@@ -102,6 +104,7 @@ mod tests {
             "POST /2010-04-01/Accounts/:sid/oauth2/iso20022",
             "POST /acme.payments.v1alpha1.PaymentService/CreateSubscriptionScheduleV2",
             "POST /rpc/GetUserByID/<user_1234567>",
+            "POST /rest/api/3/issue",
             "refund/1234567",
         ] {
             assert_eq!(of(name, |_| false), name);
@@ -110,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_segment_that_selects_the_policy_stays() {
-        let policy_of = |name: &EndpointName| name.as_str().starts_with("POST /2/");
-        assert_eq!(of("POST /2/users/42", policy_of), "POST /2/users/{id}");
+        let policy_of = |name: &EndpointName| name.as_str().starts_with("POST /shops/2/");
+        assert_eq!(of("POST /shops/2/users/42", policy_of), "POST /shops/2/users/{id}");
     }
 }

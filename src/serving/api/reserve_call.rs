@@ -41,23 +41,20 @@ struct SentRequest<'a> {
 /// Serves a Reserve on the leader of the key's partition.
 pub(super) async fn reserve(
     router: &Router,
-    input: ParsedReserve,
+    mut input: ParsedReserve,
     timeout: Option<Duration>,
 ) -> Result<v1::ReserveResponse, ApiError> {
     let until = router::call_deadline(input.received(), timeout, input.wait());
-    let (mut call, request) = match input {
-        ParsedReserve::WithDigest(call) => (call, None),
-        ParsedReserve::WithRequest { call, request } => (call, Some(request)),
-    };
+    let (ParsedReserve::WithDigest(call) | ParsedReserve::WithRequest { call, .. }) = &mut input;
     // Fingerprints cover the name as it was sent. Records and metrics get one without user data.
     let sent_name = call.endpoint.clone();
     if let Some(name) = router.region().config().stored_name(Some(&call.key.tenant), &sent_name) {
         call.endpoint = name;
     }
     let asker = call.caller.map(|caller| (call.key.clone(), refusals::Asker { caller, is_shared: call.is_shared }));
-    let response = match request {
-        None => reserve_with_digest(router, call, until).await?,
-        Some(request) => {
+    let response = match input {
+        ParsedReserve::WithDigest(call) => reserve_with_digest(router, call, until).await?,
+        ParsedReserve::WithRequest { call, request } => {
             reserve_with_request(router, call, SentRequest { request: &request, endpoint: &sent_name }, until).await?
         }
     };
@@ -109,29 +106,30 @@ async fn reserve_with_request(
     let mut method = new;
     for _ in 0..MAX_METHODS {
         call.fingerprint = compute_fingerprint(router, sent, method, until).await?;
-        match router.call(&*call, until).await {
-            Err(CallError { failure: Failure::OtherMethod(FingerprintMethod::OPAQUE), .. }) => {
-                let compared = reserve_as_client_digest(router, call.clone(), sent, new.selection, until);
-                match Box::pin(compared).await? {
-                    Some(outcome) => return Ok(outcome),
-                    None => method = new,
-                }
+        // The result is not kept across an await, since that would enlarge the future of every call.
+        let mismatch = match router.call(&*call, until).await {
+            Err(CallError { failure: Failure::OtherMethod(granted), .. }) => {
+                method = granted;
+                None
             }
-            Err(CallError { failure: Failure::OtherMethod(granted), .. }) => method = granted,
-            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. })
-                if may_be_encoded_anew(sent.request) =>
-            {
+            Ok(response) if matches!(response.outcome, Some(Outcome::Mismatch(_))) => Some(Box::new(response)),
+            result => return Ok(result?),
+        };
+        if let Some(mismatch) = mismatch {
+            if may_be_encoded_anew(sent.request) {
                 let detail = "only the beginning of this request is known, and differs from that of the key's first \
                               one. Another boundary, compression or spelling would cause that too: send the same bytes";
                 let (code, detail) = (Code::RequestNotComparable, detail.to_owned());
                 return Err(ApiError::Input { code, field: "request", detail });
             }
-            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. })
-                if method != new && Box::pin(lacks_secret(router, sent.request, method, until)).await? =>
-            {
-                return Err(not_comparable(method));
+            let is_unsure = method != new && Box::pin(lacks_secret(router, sent.request, method, until)).await?;
+            return if is_unsure { Err(not_comparable(method)) } else { Ok(*mismatch) };
+        }
+        if method == FingerprintMethod::OPAQUE {
+            match Box::pin(reserve_as_client_digest(router, call.clone(), sent, new.selection, until)).await? {
+                Some(outcome) => return Ok(outcome),
+                None => method = new,
             }
-            result => return Ok(result?),
         }
     }
     Err(grant_replaced())

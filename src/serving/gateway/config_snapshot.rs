@@ -224,10 +224,8 @@ mod tests {
     #[test]
     fn rules_follow_the_policies_of_the_store() {
         let views = CurrentConfig::new(settings(&["/a", "/b"])).expect("valid view");
-        let unknown = Rules::default()
-            .with_on_lapse(OnLapse::Hold)
-            .with_work_after_stop(Duration::from_secs(120))
-            .with_fingerprint_headers(["content-type"]);
+        let unknown =
+            Rules::default().with_work_after_stop(Duration::from_secs(120)).with_fingerprint_headers(["content-type"]);
         assert_eq!(
             *rules_of(&views, "/a"),
             unknown,

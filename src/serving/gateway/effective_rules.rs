@@ -198,8 +198,8 @@ mod tests {
     #[test]
     fn the_profile_selects_the_stored_statuses_if_the_policy_does_not() {
         let stripe = |lines: &str| rules_under(&format!("{HIGH}\n{lines}"), |route| route.profile = Profile::Stripe);
-        assert!(stored(&stripe(""), 500));
-        assert!(!stored(&stripe("[policy.a.response]\nstatuses = [\"2xx\"]"), 500));
+        assert!(stripe("on_lapse = \"hold\"").stores_failures());
+        assert!(!stripe("[policy.a.response]\nstatuses = [\"2xx\"]").stores_failures());
     }
 
     #[test]

@@ -46,7 +46,9 @@ fn sound(set: &PolicySet) {
     drop(lint(set));
     for policy in set.policies().values() {
         let complete = &policy.complete.document;
-        assert_eq!(complete.complete().as_ref(), Ok(&policy.complete), "nothing is missing in what is complete");
+        // The contracts may differ, since a `hold` that is written is more than the default.
+        let again = complete.complete().map(|again| again.document);
+        assert_eq!(again.as_ref(), Ok(complete), "nothing is missing in what is complete");
         kept::<Document>(&policy.document);
         let spec = SelectionSpec::of(complete);
         assert!(spec.selection().is_ok(), "{spec:?} cannot be followed");

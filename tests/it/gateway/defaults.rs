@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 
 use super::process::Gateway;
 use super::upstream::{Behaviour, Upstream, answer};
@@ -45,7 +45,10 @@ async fn user_data_in_a_path_reaches_neither_metrics_nor_the_disk() -> anyhow::R
             ensure!(response.header("idempotency-status") == Some(status), "{response:?}");
         }
     }
-    let metrics = String::from_utf8(http::get(gateway.admin, "/metrics").await?.body.to_vec())?;
+    let output = gateway.output();
+    let store = output.split("--address http://").nth(1).and_then(|rest| rest.split(' ').next()).context("no store")?;
+    let pages = [http::get(gateway.admin, "/metrics").await?.body, http::get(store.parse()?, "/metrics").await?.body];
+    let metrics = String::from_utf8(pages.concat())?;
     ensure!(
         metrics.contains("POST /invite/{id}") && !SECRETS.iter().any(|secret| metrics.contains(secret)),
         "{metrics}"

@@ -179,7 +179,8 @@ impl Service {
                 Ok::<_, std::convert::Infallible>(::http::Response::new(Full::new(Bytes::from_static(b"charged"))))
             }
         });
-        let request = ::http::Request::post("/v1/charges").header("idempotency-key", key);
+        let request =
+            ::http::Request::post("/v1/charges").header("idempotency-key", key).header("host", "shop.example");
         let request =
             request.header("content-type", "application/json").body(Full::new(Bytes::from_static(body.as_bytes())))?;
         let response = self.layer.layer(service).oneshot(request).await?;

@@ -46,7 +46,7 @@ async fn a_call_is_judged_and_replayed_by_its_status() -> anyhow::Result<()> {
         Behaviour::Answer(answer("200 OK", &[WEB, &format!("grpc-status: {status}"), "grpc-message: no card"], ""))
     });
     let upstream = upstream.await?;
-    let gateway = Gateway::configured(&place, &file(upstream.address, ""), &[]).await?;
+    let gateway = Gateway::configured(&place, &file(upstream.address, "repeatable = true"), &[]).await?;
     let unavailable = call(&gateway, &["idempotency-key: k"], "ab").await?;
     ensure!(unavailable.header("idempotency-status") != Some("executed"), "{unavailable:?}");
     let replay = until("a replay", DEADLINE, async || {

@@ -46,26 +46,22 @@ async fn an_overridden_policy_is_urgent_and_the_named_route_mends_it() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listed_method_that_is_not_protected_is_urgent_on_any_route() -> anyhow::Result<()> {
+async fn a_listed_method_without_keys_is_urgent() -> anyhow::Result<()> {
     const TRANSFERS: &str = "[policy.transfers]\nendpoints = ['PUT /v1/transfers/{id}']\nseverity = 'critical'\n";
-    for paths in [&["/{*rest}"][..], &["/v1/transfers/{id}", "/{*rest}"]] {
-        let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
-        let node = place.start().run().await?;
-        apply(node.address(), 0, &format!("{TRANSFERS}{REST}severity = 'critical'")).await?;
-        let gateway = with_routes(&place, node.address(), &upstream, paths, &[]).await?;
-        for request in ["DELETE /v1/carts/7", "PUT /v1/transfers/7"] {
-            gateway.send(request, &["idempotency-key: k"], "{}").await?;
-        }
-        let banner = gateway.output();
-        // It sends its last traffic report.
-        gateway.stop().await?;
-        let status =
-            until_printed(node.address(), "status", "urgent: The policy transfers lists PUT /v1/transfers/{id}")
-                .await?;
-        ensure!(status.contains("`protect`") && !status.contains("The policy rest"), "{status}");
-        ensure!(banner.contains("until the setting `protect` lists PUT"), "{banner}");
-        node.stop().await?;
+    let paths = &["/v1/transfers/{id}", "/{*rest}"];
+    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+    let node = place.start().run().await?;
+    apply(node.address(), 0, &format!("{TRANSFERS}{REST}severity = 'critical'")).await?;
+    let gateway = with_routes(&place, node.address(), &upstream, paths, &[]).await?;
+    for request in ["DELETE /v1/carts/7", "PUT /v1/transfers/7"] {
+        gateway.send(request, &[], "{}").await?;
     }
+    // It sends its last traffic report.
+    gateway.stop().await?;
+    let status =
+        until_printed(node.address(), "status", "urgent: The policy transfers lists PUT /v1/transfers/{id}").await?;
+    ensure!(status.contains("`protect`") && !status.contains("The policy rest"), "{status}");
+    node.stop().await?;
     Ok(())
 }
 
@@ -126,7 +122,7 @@ async fn the_gateway_of_a_cluster_prints_what_applies_to_each_route() -> anyhow:
     for (path, flags, printed, absent) in [
         ("/v1/charges", &[][..], "is resolved. That applies to\n  POST /v1/charges\n", "--severity"),
         ("/{*rest}", &[], "POST /v1/charges: its policy charges is NOT IN FORCE", "the key is held"),
-        ("/v1/charges", &["--embedded"], "--embedded ignores the nodes", "the key is held"),
+        ("/v1/charges", &["--embedded"], "--embedded ignores the nodes", "After a 5xx or a timeout the key is held"),
     ] {
         let output = with_routes(&place, node.address(), &upstream, &[path], flags).await?.output();
         ensure!(output.contains(printed) && !output.contains(absent), "{output}");

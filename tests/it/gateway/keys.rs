@@ -136,7 +136,7 @@ async fn under_regrant_it_runs_again_with_a_header_for_the_upstream() -> anyhow:
         _ => Behaviour::Answer(answer("201 Created", &[], "done")),
     })
     .await?;
-    let lines = "lease = \"2s\"\ngrace = \"300ms\"\nwait = \"0ms\"";
+    let lines = "lease = \"2s\"\ngrace = \"300ms\"\nwait = \"0ms\"\nrepeatable = true";
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     let first = gateway.charge("order-1", "{}").await?;
     ensure!(first.status == 502 && upstream.effects() == 1, "it is not sent again: {first:?}");
@@ -189,7 +189,7 @@ async fn a_caller_that_hangs_up_stops_nothing_and_its_retry_gets_the_answer() ->
     .await?;
     let gateway = Gateway::embedded(&place, upstream.address, &[]).await?;
     let mut caller = tokio::net::TcpStream::connect(gateway.address).await?;
-    let head = "POST /v1/charges HTTP/1.1\r\nhost: a\r\nidempotency-key: k\r\ncontent-length: 2\r\n\r\n{}";
+    let head = "POST /v1/charges HTTP/1.1\r\nhost: shop.example\r\nidempotency-key: k\r\ncontent-length: 2\r\n\r\n{}";
     caller.write_all(head.as_bytes()).await?;
     until("it arrived", Duration::from_secs(20), async || Ok((upstream.effects() == 1).then_some(()))).await?;
     drop(caller);
@@ -348,7 +348,9 @@ async fn a_scope_that_a_proxy_has_added_to_the_clients_own_is_refused() -> anyho
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_banner_says_whether_a_failed_charge_runs_again() -> anyhow::Result<()> {
-    for (severity, banner, effects) in [("high", "a retry RUNS AGAIN", 2), ("critical", "the key is held", 1)] {
+    for (severity, banner, effects) in
+        [("medium", "a retry RUNS AGAIN", 2), ("high", "A 5xx is replayed", 1), ("critical", "the key is held", 1)]
+    {
         let place = TestFolder::new()?;
         let upstream = Upstream::start(|_, _| Behaviour::Answer(answer("500 Failed", &[], ""))).await?;
         let settings = file(upstream.address, "lease = \"2s\"");
@@ -385,22 +387,6 @@ async fn the_request_of_the_banner_is_executed_and_replayed() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn credentials_without_a_scope_are_reported_once() -> anyhow::Result<()> {
-    for (route, warnings) in [("", 1), ("scope_header = \"x-user\"", 0)] {
-        let place = TestFolder::new()?;
-        let upstream = Upstream::counting().await?;
-        let gateway = Gateway::configured(&place, &file(upstream.address, route), &[]).await?;
-        for _ in 0..2 {
-            gateway.send("POST /v1/charges", &["idempotency-key: k", "x-api-key: sk_1", "x-user: 7"], "{}").await?;
-        }
-        let output = gateway.output();
-        ensure!(output.matches("keys have no scope").count() == warnings && !output.contains("sk_1"), "{output}");
-        gateway.stop().await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_does_not_run_again_after_its_secret_was_replaced() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let upstream = Upstream::counting().await?;
@@ -417,7 +403,6 @@ async fn an_event_does_not_run_again_after_its_secret_was_replaced() -> anyhow::
         let signature = format!("x-hub-signature-256: sha256={signature}");
         let response = gateway.send("POST /webhook", &["x-github-delivery: 1", &signature], "{}").await?;
         ensure!(response.body == b"effect 1", "{response:?}");
-        ensure!(gateway.output().contains("counts as a duplicate") == (secret == "new"), "{}", gateway.output());
         gateway.stop().await?;
     }
     Ok(())

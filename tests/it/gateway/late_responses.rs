@@ -42,8 +42,7 @@ async fn a_retry_does_not_run_while_a_slow_upstream_may_still_work() -> anyhow::
         _ => Behaviour::Answer(answer("201 Created", &[], "again")),
     })
     .await?;
-    // The default of severity high: a lapsed key is granted again.
-    let lines = "upstream_timeout = \"2s\"\nlease = \"1s\"\nwait = \"0ms\"";
+    let lines = "upstream_timeout = \"2s\"\nlease = \"1s\"\nwait = \"0ms\"\nrepeatable = true";
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     let first = gateway.charge("order-1", "{}").await?;
     let answered = clock::now();

@@ -120,16 +120,16 @@ async fn a_stop_waits_up_to_its_limit_and_logs_open_executions() -> anyhow::Resu
 }
 
 /// The upstream continues its work after the gateway has stopped. A retry is not executed concurrently, although the
-/// policy is `regrant`.
+/// route is repeatable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_execution_that_a_stop_left_is_not_repeated_concurrently() -> anyhow::Result<()> {
     const LEASE: Duration = Duration::from_secs(1);
     let (place, upstream) = (TestFolder::new()?, Upstream::start(|_, _| Behaviour::Hang).await?);
-    let route = format!("lease = \"{}ms\"", LEASE.as_millis());
+    let route = format!("lease = \"{}ms\"\nrepeatable = true", LEASE.as_millis());
     let text = format!("drain = \"50ms\"\nsettle = \"50ms\"\n{}", file(upstream.address, &route));
     let data = place.root().join("data").to_string_lossy().into_owned();
     let gateway = Gateway::configured(&place, &text, &["--data-dir", &data, "--severity", "high"]).await?;
-    let request = b"POST /v1/charges HTTP/1.1\r\nhost: a\r\nidempotency-key: k\r\ncontent-length: 0\r\n\r\n";
+    let request = b"POST /v1/charges HTTP/1.1\r\nhost: shop.example\r\nidempotency-key: k\r\ncontent-length: 0\r\n\r\n";
     let caller = open(&gateway, request).await?;
     until("it arrived", DEADLINE, async || Ok((upstream.effects() == 1).then_some(()))).await?;
     gateway.stop().await?;

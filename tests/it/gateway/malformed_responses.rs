@@ -88,7 +88,7 @@ async fn a_response_that_cannot_be_read_is_recorded_by_its_status() -> anyhow::R
         Behaviour::AnswerAndClose(format!("HTTP/1.1 201 Created\r\nlocation: /charges/{number}\r\n{rest}").into_bytes())
     })
     .await?;
-    let gateway = Gateway::configured(&place, &file(upstream.address, ""), &[]).await?;
+    let gateway = Gateway::configured(&place, &file(upstream.address, "headers = ['location']"), &[]).await?;
     for key in ["1", "2", "3", "4"] {
         let first = charged_once(&gateway, &upstream, key).await?;
         ensure!(first.header("location") == Some(&format!("/charges/{key}")) && first.body.is_empty(), "{first:?}");
@@ -98,9 +98,9 @@ async fn a_response_that_cannot_be_read_is_recorded_by_its_status() -> anyhow::R
     gateway.stop().await
 }
 
-/// The status arrived before the body broke off, so a retry is not executed, although the policy is `regrant`.
+/// The service may have broken off before its effect or after it, whatever its status says.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_response_whose_body_breaks_off_is_recorded_by_its_status() -> anyhow::Result<()> {
+async fn a_response_whose_body_breaks_off_holds_its_key() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let cut = b"HTTP/1.1 201 Created\r\ncontent-length: 100\r\n\r\nonly this";
     let upstream = Upstream::start(|_, _| Behaviour::AnswerAndClose(cut.to_vec())).await?;
@@ -108,7 +108,7 @@ async fn a_response_whose_body_breaks_off_is_recorded_by_its_status() -> anyhow:
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     ensure!(gateway.charge("k", "{}").await.is_err(), "a part of the body is missing");
     let again = gateway.charge("k", "{}").await?;
-    ensure!(again.status == 409 && code(&again) == "replay-unavailable" && upstream.effects() == 1, "{again:?}");
+    ensure!(again.status == 409 && code(&again) == "outcome-unknown" && upstream.effects() == 1, "{again:?}");
     gateway.stop().await
 }
 
@@ -137,7 +137,9 @@ async fn a_response_with_hundreds_of_headers_passes() -> anyhow::Result<()> {
     })
     .await?;
     let gateway = Gateway::configured(&place, &file(upstream.address, ""), &[]).await?;
-    let first = charged_once(&gateway, &upstream, "k").await?;
+    let first = gateway.charge("k", "{}").await?;
+    let again = gateway.charge("k", "{}").await?;
+    ensure!(code(&again) == "replay-unavailable" && upstream.effects() == 1, "no envelope has so many: {again:?}");
     ensure!(first.header("x-899").is_some_and(|value| value.len() == 200), "{} headers", first.headers.len());
     gateway.stop().await
 }

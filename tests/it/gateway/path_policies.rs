@@ -104,10 +104,10 @@ async fn a_layer_with_another_name_holds_a_failed_charge_or_warns() -> anyhow::R
         let layer = builder.build();
         charge(&layer, key, 500).await?;
         let retry = charge(&layer, key, 201).await?;
-        ensure!(retry == "outcome-unknown", "{key}: {retry}");
+        ensure!(retry == if key == "defaults" { "replayed" } else { "outcome-unknown" }, "{key}: {retry}");
     }
     ensure!(!fs::read_to_string(&log)?.contains("the retry runs again"));
-    let layer = named_layer(&node)?.compare_locally().build();
+    let layer = named_layer(&node)?.rules(Rules::default().repeatable()).compare_locally().build();
     charge(&layer, "hidden", 201).await?;
     until("a warning", DEADLINE, async || Ok(fs::read_to_string(&log)?.contains("is not in force").then_some(())))
         .await?;
@@ -145,7 +145,8 @@ async fn a_policy_for_all_paths_holds_requests_to_the_root_and_no_jobs() -> anyh
     apply(node.address(), 0, &CHARGES.replace("/v1/charges", "/*")).await?;
     let client = Client::builder().nodes([node.address().to_string()]).connect_lazy()?;
     let call = |key: &str, endpoint: &str| {
-        Reserve::new(TENANT, key).endpoint(endpoint).lease(Duration::from_secs(1)).wait(Duration::from_secs(30))
+        let call = Reserve::new(TENANT, key).endpoint(endpoint).repeatable();
+        call.lease(Duration::from_secs(1)).wait(Duration::from_secs(30))
     };
     let headers = [("content-type", "application/json"), ("host", "shop.example")];
     let [json, host] = headers.map(|(name, value)| (name.to_owned(), Bytes::from(value)));

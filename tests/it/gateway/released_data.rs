@@ -199,7 +199,8 @@ async fn send_requests(place: &TestFolder, node: SocketAddr, replays: bool) -> a
                     *response.status_mut() = ::http::StatusCode::CREATED;
                     async { Ok::<_, std::convert::Infallible>(response) }
                 });
-                let request = ::http::Request::post(target).header("idempotency-key", &key);
+                let request =
+                    ::http::Request::post(target).header("idempotency-key", &key).header("host", "shop.example");
                 let request = request.header("content-type", content_type);
                 let response = layer.layer(service).oneshot(request.body(Full::new(Bytes::from(body)))?).await?;
                 let verdict = response.extensions().get::<Verdict>().context("no verdict")?.as_str().to_owned();

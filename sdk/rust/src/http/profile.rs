@@ -127,13 +127,11 @@ mod tests {
     fn the_guide_has_the_table_of_profiles() {
         let row = |profile: Profile| {
             format!(
-                "| `{}` | `{}` | {} | {} | {} | {} |\n",
+                "| `{}` | `{}` | {} | {} |\n",
                 profile.as_str(),
                 profile.key_header(),
                 profile.mismatch().as_u16(),
                 profile.expired().as_u16(),
-                if profile.stores_failures() { "stored" } else { "not stored" },
-                if profile.stores_refused_payments() { "stored" } else { "not stored" },
             )
         };
         let table: String = Profile::ALL.map(row).concat();

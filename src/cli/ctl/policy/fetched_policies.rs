@@ -97,10 +97,10 @@ mod tests {
         let everything = "[policy.rest0]\nendpoints = [\"*\"]\nseverity = \"high\"\n";
         let cases: [(&str, &str, &str, &[&str]); 6] = [
             ("high", "", high, &[]),
-            ("critical", "", high, &["- a severity! on_lapse! retention!"]),
-            ("critical", high, "", &["a - severity on_lapse retention"]),
-            ("low", high, "", &["a - severity! fail! retention!"]),
-            ("critical", "", everything, &["- rest0 severity! on_lapse! retention!"]),
+            ("critical", "", high, &["- a severity! retention!"]),
+            ("critical", high, "", &["a - severity retention"]),
+            ("low", high, "", &["a - severity! fail! on_lapse! retention!"]),
+            ("critical", "", everything, &["- rest0 severity! retention!"]),
             ("critical", high, high, &[]),
         ];
         for (unnamed, old, new, expected) in cases {

@@ -58,19 +58,27 @@ impl Policies {
             .path_policy(path)
             .filter(|rule| key.has_path && named.adds_hold(rule) && key.retention_ms >= contract_of(rule).retention_ms);
         let is_held = contract.on_lapse == OnLapse::Hold || holding_path.is_some();
+        let insists = contract.insists_on_hold() || holding_path.is_some();
         let seen = format!(
             "{} has {} ({}){}. After a crash, a retry {}{} (read, not tried)",
             key.shown_endpoint,
             own.map_or_else(|| "no policy".to_owned(), |rule| format!("the policy {}", rule.name)),
             contract.severity,
             holding_path.map(|rule| format!(", and `hold` of the policy {}", rule.name)).unwrap_or_default(),
-            if is_held { "is held" } else { "RUNS AGAIN, flagged" },
+            match (is_held, insists) {
+                (_, true) => "is held",
+                (true, false) => "is held, unless the service says `repeatable`",
+                (false, false) => "RUNS AGAIN, flagged",
+            },
             if contract.fail == FailMode::Open { ". Without the store, it runs unflagged" } else { "" },
         );
         if let Some(listed) = self.listed(key, path) {
             let promised = contract_of(&listed);
             let fields = [
-                ("on_lapse", promised.on_lapse == OnLapse::Hold && !is_held),
+                (
+                    "on_lapse",
+                    (promised.on_lapse == OnLapse::Hold && !is_held) || (promised.insists_on_hold() && !insists),
+                ),
                 ("fail", promised.fail > contract.fail),
                 ("consistency", promised.consistency > contract.consistency),
                 ("retention", promised.retention_ms > key.retention_ms),
@@ -92,7 +100,7 @@ impl Policies {
                 key.shown_endpoint, rule.name
             )));
         }
-        match self.nearly_matched(key, path).filter(|_| !is_held) {
+        match self.nearly_matched(key, path).filter(|_| !insists) {
             Some(rule) => Err(MISSPELT.after(format!(
                 "{seen}. The policy {} lists {}, which no request has matched",
                 rule.name, rule.target.pattern
@@ -205,7 +213,7 @@ mod tests {
                 "POST /orders",
                 "/orders",
                 3,
-                "Ok(\"POST /orders has the policy rest (high). After a crash, a retry RUNS",
+                "Ok(\"POST /orders has the policy rest (high). After a crash, a retry is held, unless",
             ),
             ("critical", "views", "/views", 1, "Ok("),
             ("medium", "POST /{*rest}", "/charges", 7, "stricter in on_lapse"),
