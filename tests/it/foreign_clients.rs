@@ -22,6 +22,7 @@ const POLICIES: &str = r#"
     [policy.orders]
     endpoints = ["POST /v1/orders"]
     severity = "high"
+    on_lapse = "regrant"
     stage = "required"
 
     [policy.charges]
@@ -52,11 +53,11 @@ impl TappedGateway {
         Ok(Self { tap: RequestTap::on(stage.gate.address()).await?, stage })
     }
 
-    /// Checks that every key has exactly one effect, flagged only after a 5xx, which does not say that nothing was done.
+    /// Checks that every key has exactly one effect, flagged only after a 500, which does not say that nothing was done.
     fn check_effects(&self, none: &[&str]) -> anyhow::Result<()> {
         for (key, effects) in self.stage.upstream.all_effects() {
-            let follows_5xx = key.starts_with("fail.") || key.starts_with("busy.");
-            ensure!(matches!(effects.as_slice(), [effect] if effect.is_flagged == follows_5xx), "{key}: {effects:?}");
+            let follows_500 = key.starts_with("fail.");
+            ensure!(matches!(effects.as_slice(), [effect] if effect.is_flagged == follows_500), "{key}: {effects:?}");
         }
         for key in none {
             ensure!(self.stage.upstream.effects(key).is_empty(), "{key} has an effect");

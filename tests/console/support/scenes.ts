@@ -22,7 +22,8 @@ export interface Request {
 
 const base64 = (text: string) => Buffer.from(text).toString("base64");
 
-export const reserve = (node: Node, request: Request) => node.call("reserve", { fingerprint: "aa", ...request });
+export const reserve = (node: Node, request: Request) =>
+  node.call("reserve", { fingerprint: "aa", repeatable: true, ...request });
 
 export async function grant(node: Node, request: Request): Promise<string> {
   const withNonce = { ...request, nonce: randomBytes(16).toString("hex") };
