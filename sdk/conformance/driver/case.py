@@ -20,10 +20,12 @@ from .scenario import Scenario, build_request
 from .store import REGION, TENANT
 from .values import Object, Violation, child_key, difference, known_members, require, require_match, sha256, substitute
 
-#: Time limit of a step. Only a failing step takes that long.
+#: How long a step may go without a new effect. Only a failing step takes that long.
 _PATIENCE_S = 30
 #: The same with a planted bug, where failures are expected.
 _PLANTED_PATIENCE_S = 7
+#: No scenario has more effects, so a step that causes more would never end.
+_MAX_EFFECTS = 100
 _MODIFIERS = ("as", "expect", "until", "client", "of")
 #: The record of a key after each ending, while a long lease would still last.
 _RECORDS: dict[str, Object] = {
@@ -70,7 +72,7 @@ class Case:
                 if "fault" in written:
                     await barrier.reach(self.bug.faults.get(written["fault"], written["fault"]))
                 else:
-                    await asyncio.wait_for(self._step(written), self._patience_s + 1)
+                    await self._finish(asyncio.create_task(self._step(written)))
             where = "at the end"
             self._effects.check(self._sent)
         except Violation as violation:
@@ -84,6 +86,19 @@ class Case:
                 exchange.hang_up()
             await barrier.leave()
         return None
+
+    async def _finish(self, step: asyncio.Task[None]) -> None:
+        """A step may send one request after another, and each of those waits behind the other cases."""
+        effects = -1
+        try:
+            while effects < len(self._effects.reports) <= _MAX_EFFECTS:
+                effects = len(self._effects.reports)
+                await asyncio.wait([step], timeout=self._patience_s + 1)
+                if step.done():
+                    return step.result()
+            raise asyncio.TimeoutError
+        finally:
+            step.cancel()
 
     async def _step(self, written: Object) -> None:
         action = next(iter(written))
