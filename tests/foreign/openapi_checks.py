@@ -32,6 +32,8 @@ def is_said(code: str, field: str, body: dict) -> bool:
     if field in ("after", "id"):
         # Cursors, positions and names of conflicts are those that the store has returned.
         return True
+    if field == "caller":
+        return body.get("refusal") is not None and body.get("caller") is None
     if field in BYTES:
         value = body.get("checkpoint", {}).get("name", "") if field == "checkpoint.name" else body.get(field, "")
         return len(value.encode("utf-8", "surrogatepass")) > BYTES[field]

@@ -28,7 +28,6 @@ from test_inventory import GITHUB_PACKAGE
 
 HERE = Path(__file__).parent
 POLICY = '[policy.all]\nendpoints = ["*"]\nseverity = "critical"\nstage = "required"\nowner = "payments"\n'
-LOW = POLICY.replace("critical", "low")
 DOCUMENTS = {
     "fastapi.json": json.dumps(app.openapi()),
     "fastapi.yaml": yaml.safe_dump(app.openapi()),

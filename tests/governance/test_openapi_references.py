@@ -11,7 +11,7 @@ from openapi_spec_validator import validate
 
 from support.needs import need_program
 from support.processes import run
-from test_openapi import HERE, LOW, POLICY, check_round_trip, describe, load, openapi
+from test_openapi import POLICY, check_round_trip, describe, load, openapi
 
 BUNDLERS = {"redocly": "@redocly/cli@2.83.0", "swagger-cli": "@apidevtools/swagger-cli@4.0.4"}
 KEY = {"name": "idempotency-key", "in": "header", "schema": {"type": "string"}}

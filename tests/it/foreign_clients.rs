@@ -119,7 +119,8 @@ async fn check_unknown(stage: &GatewayFixture, path: &str, key: &str, body: &str
     let answer = until("the key's outcome is unknown", Duration::from_secs(30), async || {
         let answer = http::send_raw(stage.gate.address(), request.as_bytes(), http::DEADLINE).await?;
         let code = answer.code();
-        ensure!(["in-progress", "outcome-unknown"].contains(&code.as_str()), "{code} {answer:?}");
+        // This request lacks the library's host name and credentials, so it is refused until the lease has ended.
+        ensure!(["other-caller", "outcome-unknown"].contains(&code.as_str()), "{code} {answer:?}");
         Ok((code == "outcome-unknown").then_some(answer))
     })
     .await?;
