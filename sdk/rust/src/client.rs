@@ -96,7 +96,6 @@ pub use self::builder::Builder;
 pub use self::conflicts::{Compensated, Compensation, Conflict, ConflictCursor, ConflictPage};
 pub use self::contract::Contract;
 pub use self::error::{Certainty, Error, codes};
-#[cfg(feature = "tower")]
 pub use self::grant::{Grant, GrantExpired};
 pub use self::key_queries::{KeyEvents, KeyPage, KeySummary, ListKeys};
 pub use self::types::{

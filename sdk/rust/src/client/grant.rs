@@ -53,6 +53,7 @@ pub struct Grant {
     #[cfg(feature = "saga")]
     pub(crate) has_saga: std::sync::atomic::AtomicBool,
     /// Whether that saga has not ended. No response may then complete the key, or the saga would never resume.
+    #[cfg(any(feature = "saga", feature = "tower"))]
     pub(crate) is_saga_unfinished: std::sync::atomic::AtomicBool,
 }
 
@@ -116,6 +117,7 @@ impl Grant {
             second: None,
             #[cfg(feature = "saga")]
             has_saga: false.into(),
+            #[cfg(any(feature = "saga", feature = "tower"))]
             is_saga_unfinished: false.into(),
         }
     }

@@ -13,7 +13,7 @@ pub(super) const AFTER_REPLAY: &str = "the step replay has not passed";
 
 /// What no drill of a service shows. Without it, "passed" would be read as safety after a crash.
 const NOT_TRIED: &str = "Not tried: a crash, a 5xx, and an outage of the store. The step `policy` only reads what follows them, and \
-    does not see `fail` or `on_failure` of a route or middleware, or an embedded store without --data-dir.";
+    does not see `fail` or `on_failure` of a route or middleware.";
 
 /// A step of one request.
 #[derive(Clone, Copy, Debug)]
