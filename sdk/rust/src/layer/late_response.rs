@@ -8,7 +8,7 @@ use http::Response;
 
 type PendingResponse<R> = Pin<Box<dyn Future<Output = Option<Response<R>>> + Send>>;
 
-/// Response extension, set by the application together with [`Fate::Lapses`](crate::http::Fate) and
+/// Response extension, set by the application together with [`Lapses`](crate::http::Disposition) and
 /// [`Grace`](crate::http::Grace): the response that it stopped waiting for. The layer waits for it during the grace
 /// period, in which the key is held, and records it like any other response, so that retries get it.
 /// [`Builder::on_verdict`](super::Builder::on_verdict) is then called a second time.
