@@ -21,6 +21,7 @@ import (
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/memory"
+	"holdfast.invalid/holdfast/internal/running"
 )
 
 var errReplaced = errors.New("holdfast: the caller got the response of another attempt")
@@ -63,6 +64,8 @@ type recorder struct {
 	written int64
 	isLost  bool
 	hash    hash.Hash // Nil for a stream.
+	// A recovery behind the middleware has answered a panic, but a success was written before.
+	hasHiddenPanic bool
 	// Set while the key waits for the status of Echo's error page.
 	errorPage *time.Timer
 }
@@ -97,6 +100,8 @@ func (r *recorder) WriteHeader(status int) {
 		r.setOuterHeader(r.live)
 		r.ResponseWriter.WriteHeader(status)
 		r.setOuterHeader(outer)
+	case r.status != 0 && r.status < http.StatusBadRequest && running.IsPanicking():
+		r.hasHiddenPanic = true
 	default:
 		r.begin(status)
 	}
@@ -185,6 +190,9 @@ func (r *recorder) finish() {
 	defer r.close()
 	r.isCancelled = r.ctx.Err() != nil
 	switch outer := r.outerProgress(); {
+	case r.hasHiddenPanic:
+		r.fail(true)
+		return
 	case r.status != 0:
 	// The response has gone to the framework's own writer. It is not the empty 200 that this one has seen.
 	case outer != r.outerBefore && outer.status >= http.StatusOK:
@@ -225,13 +233,19 @@ func (r *recorder) finish() {
 	}
 }
 
-// abort is called when the handler has panicked. What it has flushed is sent. Anything else is dropped, because what
-// failed may be a deferred commit.
+// abort is called when the handler has panicked.
 func (r *recorder) abort() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	defer r.close()
 	r.isCancelled = r.ctx.Err() != nil
+	// Echo takes a dropped response for sent and writes no error page, so the server would send an empty 200.
+	r.fail(r.status != 0 && r.isInsideEcho())
+}
+
+// fail ends the execution of a handler that has failed. What it has flushed is sent. Anything else is dropped, because
+// what failed may be a deferred commit. needsStatus says that no outer middleware answers in its place.
+func (r *recorder) fail(needsStatus bool) {
 	if r.state == holding && r.flushed {
 		r.stream()
 	}
@@ -243,8 +257,7 @@ func (r *recorder) abort() {
 		r.x.report("failed-late", nil)
 	case r.state == holding || r.state == relaying:
 		r.x.die(r.execution)
-		// Echo takes the dropped response for sent and writes no error page, so the server would send an empty 200.
-		if r.state == holding && r.status != 0 && r.isInsideEcho() {
+		if r.state == holding && needsStatus {
 			r.ResponseWriter.WriteHeader(http.StatusInternalServerError)
 		}
 	default:

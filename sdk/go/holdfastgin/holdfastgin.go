@@ -17,6 +17,8 @@ type contextKey struct{}
 
 // Middleware protects the handlers that follow it. Mount it after recovery, compression and authentication, and before
 // middleware that renders c.Errors: an error that is answered outside of it counts as a 500, unless the handler sets a status.
+//
+// If gin.Recovery follows it, protected requests get a 500, and their handlers do not run.
 func Middleware(m *holdfast.Middleware) gin.HandlerFunc { return mounted{m}.handle }
 
 // Context returns the Gin context of a request, for the functions of [holdfast.Options]. It returns nil for a request
@@ -26,7 +28,7 @@ func Context(r *http.Request) *gin.Context {
 	return c
 }
 
-// mounted gives the handler a name that checkOrder can find, unlike that of a closure.
+// mounted gives the handler a name that hasInnerRecovery can find, unlike that of a closure.
 type mounted struct{ *holdfast.Middleware }
 
 func (m mounted) handle(c *gin.Context) {
@@ -36,16 +38,25 @@ func (m mounted) handle(c *gin.Context) {
 	m.Handler(x).ServeHTTP(c.Writer, c.Request.WithContext(ctx))
 }
 
-// checkOrder warns if Gin's recovery hides panics from the middleware.
-func checkOrder(c *gin.Context) {
-	work := running.Of(c)
-	if !work.Advice.TakeTurn("order at " + c.FullPath()) {
-		return
+// hasInnerRecovery reports whether Gin's recovery follows the middleware. It can swallow a panic without a trace, and
+// what the handler has written before would be stored as a success.
+func hasInnerRecovery(c *gin.Context) bool {
+	isInner := false
+	for _, name := range c.HandlerNames() {
+		if isInner && strings.Contains(name, "CustomRecoveryWithWriter") {
+			return true
+		}
+		isInner = isInner || strings.Contains(name, "holdfastgin.mounted")
 	}
-	_, later, _ := strings.Cut(strings.Join(c.HandlerNames(), " "), "holdfastgin.mounted")
-	if strings.Contains(later, "CustomRecoveryWithWriter") {
-		work.Advice.Once("a panic may be stored as a success: mount gin.Recovery before the middleware", "route", c.FullPath())
-	}
+	return false
+}
+
+// refuseChain answers in place of the handlers. It releases the key, so that a retry runs once the order is corrected.
+func refuseChain(c *gin.Context) {
+	running.Of(c).Advice.Once("protected requests get 500, since their panics would be hidden: "+
+		"mount gin.Recovery before holdfastgin.Middleware", "route", c.FullPath())
+	holdfast.FromContext(c).SetDisposition(holdfast.Release)
+	c.AbortWithStatus(http.StatusInternalServerError)
 }
 
 // ending is how the handlers behind the middleware have ended.
@@ -82,7 +93,9 @@ func (x *exchange) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	if x.recorder, _ = w.(recorder); x.recorder != nil {
 		c.Set(running.GinKey, r.Context())
-		checkOrder(c)
+		if hasInnerRecovery(c) {
+			refuseChain(c)
+		}
 	}
 	earlierErrors := len(c.Errors)
 	x.ending = panicked

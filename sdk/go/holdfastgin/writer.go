@@ -27,11 +27,14 @@ func (w *writer) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // WriteHeader ignores the -1 with which Gin renders redirects and events.
 func (w *writer) WriteHeader(status int) {
-	if status <= 0 || w.Written() {
+	if status > 0 && !w.Written() {
+		w.status, w.hasStatus = status, true
 		return
 	}
-	w.status = status
-	w.hasStatus = true
+	// A status that comes too late may be that of a recovery, and the only sign of a panic.
+	if _, isRecorder := w.ResponseWriter.(recorder); isRecorder && status >= http.StatusOK {
+		w.ResponseWriter.WriteHeader(status)
+	}
 }
 
 func (w *writer) WriteHeaderNow() {

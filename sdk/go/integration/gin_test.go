@@ -163,10 +163,48 @@ func TestAnEngineIsRefusedAsAHandler(t *testing.T) {
 	m.Handler(gin.Default())
 }
 
-func TestARecoveryThatHidesPanicsIsLogged(t *testing.T) {
-	client, logs := logging(t)
+func TestNoHandlerRunsBehindGinsRecovery(t *testing.T) {
+	silent := gin.CustomRecovery(func(*gin.Context, any) {})
+	for name, recovery := range map[string]gin.HandlerFunc{"default": gin.Recovery(), "silent": silent} {
+		t.Run(name, func(t *testing.T) {
+			client, logs := logging(t)
+			protect, key := inGin(client, holdfast.Options{}), keys.New()
+			wrong, mended := gin.New(), gin.New()
+			wrong.POST("/", protect, recovery, func(c *gin.Context) {
+				t.Error("the handler has run")
+				c.String(200, "paid")
+				panic("the commit failed")
+			})
+			mended.POST("/", recovery, protect, func(c *gin.Context) { c.String(201, "paid") })
+			check.Equal(t, post(serve(t, wrong), key), "500 released")
+			check.Equal(t, logs.count("mount gin.Recovery before"), 1)
+			check.Equal(t, post(serve(t, mended), key), "201 executed paid")
+		})
+	}
+}
+
+func TestAPanicThatOtherMiddlewareAnswersTooLateIsNoSuccess(t *testing.T) {
+	m := protection(store.Client(t), holdfast.Options{Lease: time.Hour, Wait: 100 * time.Millisecond})
+	recovering := func(w http.ResponseWriter, next func()) {
+		defer func() {
+			if recover() != nil {
+				w.WriteHeader(500)
+			}
+		}()
+		next()
+	}
+	pay := func(w http.ResponseWriter) {
+		io.WriteString(w, "paid")
+		panic("the commit failed")
+	}
 	engine := gin.New()
-	engine.POST("/", inGin(client, holdfast.Options{}), gin.Recovery())
-	check.Equal(t, post(serve(t, engine), "k"), "200 executed")
-	check.Equal(t, logs.count("mount gin.Recovery before"), 1)
+	engine.Use(holdfastgin.Middleware(m), func(c *gin.Context) { recovering(c.Writer, c.Next) })
+	engine.POST("/", func(c *gin.Context) { pay(c.Writer) })
+	plain := m.Handler(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { recovering(w, func() { pay(w) }) }))
+	for name, handler := range map[string]http.Handler{"gin": engine, "plain": plain} {
+		t.Run(name, func(t *testing.T) {
+			address, key := serve(t, handler), keys.New()
+			check.Equal(t, []string{post(address, key), post(address, key)}, []string{"500", "409 in-progress"})
+		})
+	}
 }

@@ -73,12 +73,17 @@ func WarnIfLost(ctx context.Context, message string) {
 }
 
 // IsOnStack reports whether this goroutine is within [Run], whichever contexts were passed on the way.
-func IsOnStack() bool {
+func IsOnStack() bool { return hasFrame(runName) }
+
+// IsPanicking reports whether the caller is within a deferred call that a panic has started, even after recover.
+func IsPanicking() bool { return hasFrame("runtime.gopanic") }
+
+func hasFrame(function string) bool {
 	var callers [maxFrames]uintptr
 	frames := runtime.CallersFrames(callers[:runtime.Callers(0, callers[:])])
 	for {
 		frame, more := frames.Next()
-		if frame.Function == runName {
+		if frame.Function == function {
 			return true
 		}
 		if !more {
