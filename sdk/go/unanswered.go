@@ -1,9 +1,11 @@
 package holdfast
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"errors"
 	"io"
+	"mime"
 	"net/http"
 	"regexp"
 	"slices"
@@ -96,7 +98,7 @@ func (u *unanswered) remember(r *http.Request, own unansweredRequest) {
 			return
 		}
 	}
-	own.target, own.body = targetDigest(r), sha256.Sum256(body)
+	own.target, own.body = targetDigest(r), bodyDigest(r, body)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(u.requests) == maxUnanswered {
@@ -117,7 +119,7 @@ func (u *unanswered) take(r *http.Request) (_ unansweredRequest, found bool) {
 		body, err = readCompared(r.Body)
 		r.Body = &resumedBody{r.Body, body, err}
 	}
-	target, digest := targetDigest(r), sha256.Sum256(body)
+	target, digest := targetDigest(r), bodyDigest(r, body)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for i, earlier := range u.requests {
@@ -162,6 +164,14 @@ func isFinal(response *http.Response, isRetry bool) bool {
 
 func targetDigest(r *http.Request) [sha256.Size]byte {
 	return sha256.Sum256([]byte(r.Method + " " + r.URL.String() + credentialsOf(r.Header)))
+}
+
+// bodyDigest omits the boundary of a form, because each try of a retry loop encodes the form with another one.
+func bodyDigest(r *http.Request, body []byte) [sha256.Size]byte {
+	if _, parameters, _ := mime.ParseMediaType(r.Header.Get("Content-Type")); parameters["boundary"] != "" {
+		body = bytes.ReplaceAll(body, []byte("--"+parameters["boundary"]), []byte("--"))
+	}
+	return sha256.Sum256(body)
 }
 
 func readCompared(body io.Reader) ([]byte, error) {

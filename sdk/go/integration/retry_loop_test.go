@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"mime/multipart"
 	"net"
 	"net/http"
 	"net/url"
@@ -48,6 +49,21 @@ func TestARetryLoopAboveTheTransportChargesOnce(t *testing.T) {
 		body := strings.NewReader("card=4242")
 		check.Equal(t, textOf(client.Post(forgetfulBank(t)+"/pay?user=ann", "text/plain", body)), "charge 1")
 	}
+}
+
+func TestAFormThatIsEncodedAgainChargesOnce(t *testing.T) {
+	client, bank := &http.Client{Transport: &holdfast.Transport{Attempts: 1}}, forgetfulBank(t)
+	pay := func(amount string) (*http.Response, error) {
+		var body strings.Builder
+		form := multipart.NewWriter(&body)
+		form.WriteField("amount", amount)
+		form.Close()
+		return client.Post(bank, form.FormDataContentType(), strings.NewReader(body.String()))
+	}
+	_, err := pay("7")
+	check.Equal(t, err != nil, true)
+	check.Equal(t, textOf(pay("9")), "charge 2")
+	check.Equal(t, textOf(pay("7")), "charge 1")
 }
 
 func TestTheRecipesForARetryLoopChargeOnce(t *testing.T) {

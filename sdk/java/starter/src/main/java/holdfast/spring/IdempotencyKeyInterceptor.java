@@ -123,12 +123,13 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
             HttpRequest request, byte[] body, ClientHttpRequestExecution next, String origin) throws IOException {
         ThreadContext.warnIfLost("an outgoing call gets a random key");
         String target = UnansweredCalls.target(request);
-        UnansweredCalls.Entry earlier = unanswered.take(target, body).orElse(null);
+        byte[] compared = UnansweredCalls.comparedBody(request, body);
+        UnansweredCalls.Entry earlier = unanswered.take(target, compared).orElse(null);
         String key = earlier == null ? Keys.toHeader(UUID.randomUUID().toString()) : earlier.key();
         request.getHeaders().set(KEY, key);
         return watch(() -> execute(request, body, next, origin), (status, headers) -> {
             if (status == NO_RESPONSE || !isFinal(status, headers, earlier != null)) {
-                unanswered.add(target, body, key, earlier == null ? null : earlier.expiresAt());
+                unanswered.add(target, compared, key, earlier == null ? null : earlier.expiresAt());
             }
         });
     }

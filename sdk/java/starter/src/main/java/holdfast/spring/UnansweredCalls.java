@@ -1,5 +1,6 @@
 package holdfast.spring;
 
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import holdfast.Header;
@@ -13,6 +14,9 @@ import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
 import java.util.Optional;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpRequest;
 
 /**
@@ -23,6 +27,8 @@ final class UnansweredCalls {
     private static final int MAX_CALLS = 256;
     /** After this time an equal call is a new operation, such as the next run of a schedule, and no retry. */
     private static final Duration MAX_AGE = Duration.ofMinutes(10);
+
+    private static final Pattern BOUNDARY = Pattern.compile("(?i)multipart/.*;\\s*boundary=\"?([^\";]+)");
 
     /** The oldest first. */
     private final Deque<Entry> entries = new ArrayDeque<>();
@@ -35,6 +41,15 @@ final class UnansweredCalls {
         request.getHeaders()
                 .forEach((name, values) -> values.forEach(value -> lines.add(new Header(name, String.valueOf(value)))));
         return request.getMethod() + " " + request.getURI() + Requester.credentials(lines) + "\n";
+    }
+
+    /** Omits the boundary of a form, because each try of a retry loop encodes the form with another one. */
+    static byte[] comparedBody(HttpRequest request, byte[] body) {
+        Matcher type = BOUNDARY.matcher(String.valueOf(request.getHeaders().getFirst(HttpHeaders.CONTENT_TYPE)));
+        if (!type.lookingAt()) {
+            return body;
+        }
+        return new String(body, ISO_8859_1).replace("--" + type.group(1), "--").getBytes(ISO_8859_1);
     }
 
     /** {@code expiresAt} is null for a whole period. */

@@ -33,6 +33,8 @@ import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.http.MediaType;
+import org.springframework.util.LinkedMultiValueMap;
 import org.springframework.web.client.ResourceAccessException;
 import org.springframework.web.client.RestClient;
 
@@ -77,6 +79,24 @@ class RetryLoopTest {
             catchThrowable(() -> retry.executeRunnable(() -> post(bank, "/pay?card=secret", "secret")));
             List<String> keys = keys(bank, "/pay?card=secret");
             assertThat(keys).hasSize(3).containsOnly(keys.get(0));
+        }
+    }
+
+    @Test
+    void aFormThatIsEncodedAgainKeepsItsKey() throws Exception {
+        try (var bank = new ScriptedServer(request -> Envelope.of(503))) {
+            for (String amount : List.of("7", "9", "7")) {
+                var form = new LinkedMultiValueMap<String, Object>();
+                form.add("amount", amount);
+                catchThrowable(() -> rest.post()
+                        .uri(bank.url() + "/pay")
+                        .contentType(MediaType.MULTIPART_FORM_DATA)
+                        .body(form)
+                        .retrieve()
+                        .toBodilessEntity());
+            }
+            List<String> keys = keys(bank, "/pay");
+            assertThat(keys.get(0)).isEqualTo(keys.get(2)).isNotEqualTo(keys.get(1));
         }
     }
 
