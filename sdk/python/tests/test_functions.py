@@ -78,6 +78,20 @@ def test_another_result_completes_its_key(client: Client, value: object, caplog:
         function()
 
 
+def test_a_circular_result_is_searched_once(client: Client) -> None:
+    reads: list[object] = []
+
+    class Order(dict[str, object]):
+        def values(self) -> Any:
+            reads.append(self)
+            return super().values()
+
+    order = Order()
+    order["lines"] = [{"order": order} for _ in range(10)]
+    assert returning(client, order)() is order
+    assert len(reads) == 1
+
+
 def test_a_result_whose_class_has_changed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     function = returning(client, Currency.EUR)
     function()
@@ -297,6 +311,7 @@ def test_a_private_attribute_is_compared(client: Client, make: Callable[[int], o
     [
         iter("pay"),
         {"payments": [iter("pay")]},
+        [[[[[[[[[frozenset([iter("pay")])]]]]]]]]],
         contextlib.contextmanager(lambda: (step for step in "p"))(),
         StreamingResponse(iter("pay")),
         flask.Response(iter("pay")),

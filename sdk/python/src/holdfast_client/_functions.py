@@ -31,8 +31,6 @@ _MAX_SPELLINGS = 1024
 _NEW_PAYLOAD = "With another payload, retries of earlier calls get a mismatch"
 # Names may be made at run time. Those beyond this number are not checked.
 _MAX_CHECKED_NAMES = 4096
-# How deep a result that cannot be stored is searched for work that has not happened.
-_MAX_DEPTH = 8
 
 _definitions: dict[tuple[object, str], _Definition] = {}
 """The function of each name, by its store and tenant."""
@@ -190,11 +188,12 @@ class CallResult:
 
     def envelope(self, result: object) -> Envelope:
         """The function has had its effect, so a result of any type completes the key."""
-        self._refuse_pending(result, 0)
+        self._refuse_pending(result)
         for codec, content_type in ((self._codec, "application/json"), (_typed_json, _typed_json.CONTENT_TYPE)):
             with contextlib.suppress(Exception):
                 return Envelope(200, codec.dumps(result).encode(), [("content-type", content_type)])
-        self._refuse_pending(result, _MAX_DEPTH)
+        for member in _members(result):
+            self._refuse_pending(member)
         log.error("a result cannot be stored, so retries get none: name=%r type=%s", self._name, type(result).__name__)
         self._unstored = result
         return jobs.UNAVAILABLE
@@ -210,15 +209,24 @@ class CallResult:
         except Exception as error:
             raise NotExecutedError(ReplayUnavailable(envelope.status)) from error
 
-    def _refuse_pending(self, result: Any, depth: int) -> None:
-        kind = result.__class__
+    def _refuse_pending(self, result: object) -> None:
         if jobs.is_pending(result):
-            problem = f"{self._name} returned a {kind.__name__} that has not finished: return its result"
+            problem = f"{self._name} returned a {type(result).__name__} that has not finished: return its result"
             # The work may be running, even if `release_for` names `TypeError`.
             raise excluded(TypeError(problem))
-        if depth and issubclass(kind, dict | list | tuple | set):
-            for member in result.values() if issubclass(kind, dict) else result:
-                self._refuse_pending(member, depth - 1)
+
+
+def _members(result: object) -> Iterator[object]:
+    """Yields all that nested collections contain. Each is read once, because they may refer to each other."""
+    unread: list[Any] = [result]
+    seen: dict[int, object] = {}
+    while unread:
+        value = unread.pop()
+        kind = value.__class__
+        yield value
+        if issubclass(kind, dict | list | tuple | set | frozenset) and id(value) not in seen:
+            seen[id(value)] = value
+            unread.extend(value.values() if issubclass(kind, dict) else value)
 
 
 def _signature(function: Callable[..., object]) -> inspect.Signature:
