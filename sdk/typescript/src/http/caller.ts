@@ -36,6 +36,8 @@ const ANALYTICS = [
 ];
 
 const kinds = new Map<string, HeaderKind>();
+/** Most services have one host name, so its digest is kept. */
+let lastHost: { name: string; digest: string } | undefined;
 
 /** @param name In lower case. */
 export function kindOfHeader(name: string): HeaderKind {
@@ -74,7 +76,8 @@ export function hostNameOf(headers: HeaderLines, authority = ""): string {
 
 /** The `caller` of a Reserve, in hex. With the key in it, the store cannot tell which keys one caller has. */
 export function callerDigest(key: string, hostName: string, credentials: string): string {
-  return digestOf(`holdfast caller v1\0${key}${credentials}`, CREDENTIALS_BYTES) + digestOf(hostName, HOST_BYTES);
+  if (lastHost?.name !== hostName) lastHost = { name: hostName, digest: digestOf(hostName, HOST_BYTES) };
+  return digestOf(`holdfast caller v1\0${key}${credentials}`, CREDENTIALS_BYTES) + lastHost.digest;
 }
 
 function digestOf(text: string, length: number): string {

@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
-from typing import Literal
+from typing import Literal, TypeAlias
 
 from ..model import Headers
+
+Kind: TypeAlias = Literal["secret", "identity", "neutral"]
 
 _NEVER = tuple("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-".split())
 _SECRET = frozenset(
@@ -33,21 +35,14 @@ _ANALYTICS = tuple(
     ajs_ hubspotutk= ph_phc_""".split()
 )
 _IP_ADDRESS = re.compile(r"[0-9.]*")
-# Callers choose the names of headers, so the number that is remembered needs a limit.
-_MAX_REMEMBERED_NAMES = 512
+# Callers choose the names of headers, so the number and the length of those that are remembered need a limit.
+_MAX_REMEMBERED_NAMES, _MAX_REMEMBERED_LENGTH = 512, 64
 _CREDENTIALS_BYTES, _HOST_BYTES = 12, 4
 
 
-@functools.lru_cache(_MAX_REMEMBERED_NAMES)
-def kind(name: str) -> Literal["secret", "identity", "neutral"]:
+def kind(name: str) -> Kind:
     """Classifies a header by its name in lower case. An unknown one is an identity: services invent their own."""
-    name = name.replace("_", "-")
-    if name.endswith("user-agent") or name.removeprefix("x-").startswith(_NEVER):
-        return "neutral"
-    words = name.split("-")
-    if any(word.startswith("auth") or word.endswith(("token", "key")) or word in _SECRET for word in words):
-        return "secret"
-    return "neutral" if _IDENTITY.isdisjoint(words) and not _NEUTRAL.isdisjoint(words) else "identity"
+    return _remembered_kind(name) if len(name) <= _MAX_REMEMBERED_LENGTH else _classify(name)
 
 
 def credentials(headers: Headers) -> Headers:
@@ -77,7 +72,26 @@ def host_name(headers: Headers) -> str:
 def digest(key: str, host: str, lines: Headers) -> bytes:
     """`lines` are the `credentials`. With the key in it, the store cannot link the requests of one caller."""
     text = "\0".join(["holdfast caller v1", key, *(f"{name}:{value}" for name, value in lines)])
-    return _sha256(text)[:_CREDENTIALS_BYTES] + _sha256(host)[:_HOST_BYTES]
+    return _sha256(text)[:_CREDENTIALS_BYTES] + _host_digest(host)
+
+
+def _classify(name: str) -> Kind:
+    name = name.replace("_", "-")
+    if name.endswith("user-agent") or name.removeprefix("x-").startswith(_NEVER):
+        return "neutral"
+    words = name.split("-")
+    if any(word.startswith("auth") or word.endswith(("token", "key")) or word in _SECRET for word in words):
+        return "secret"
+    return "neutral" if _IDENTITY.isdisjoint(words) and not _NEUTRAL.isdisjoint(words) else "identity"
+
+
+_remembered_kind = functools.lru_cache(_MAX_REMEMBERED_NAMES)(_classify)
+
+
+# Most services have one host name.
+@functools.lru_cache(1)
+def _host_digest(host: str) -> bytes:
+    return _sha256(host)[:_HOST_BYTES]
 
 
 def _sha256(text: str) -> bytes:
