@@ -41,6 +41,7 @@ pub(crate) fn reserve() -> KeyCommand {
             nonce: nonce(),
             doubt: Doubt::Settled,
             expected_token: None,
+            request: None,
         })),
     }
 }
@@ -58,6 +59,7 @@ pub(crate) fn complete() -> KeyCommand {
             envelope: Digest([7; 32]),
             retention_ms: None,
             answered_elsewhere: false,
+            failure: None,
         })),
     }
 }

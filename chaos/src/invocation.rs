@@ -91,7 +91,8 @@ pub async fn invoke(client: &Client, sent: OperationRequest<'_>) -> Result<Opera
         }
         Call::Extend { lease_ms, .. } => {
             use api::extend_response::Outcome;
-            let answer = client.extend(api::ExtendRequest { tenant, key, token, lease_ms }).await?;
+            let answer =
+                client.extend(api::ExtendRequest { tenant, key, token, lease_ms, ..Default::default() }).await?;
             let outcome = match &answer.outcome {
                 Some(Outcome::Extended(_)) => OperationOutcome::Extended,
                 Some(Outcome::StaleToken(_)) => OperationOutcome::StaleToken,

@@ -121,6 +121,7 @@ pub fn resolve(request: &api::ResolveRequest) -> Value {
         "envelope": executed,
         "actor": request.actor,
         "reason": request.reason,
+        "corrects": request.corrects,
     }))
 }
 

@@ -448,18 +448,16 @@ groups:
           runbook_url: https://holdfast.example/docs/operations/old-backup.md
 
       - alert: HoldfastOutcomesUnknown
-        # A new series begins above 0, which `increase` does not see.
+        # Every node reports all held keys. Those that a worker recovers within a minute page nobody.
         expr: >-
-          sum by (tenant, endpoint) (
-            increase(holdfast_reserves_total{outcome="outcome_unknown"}[10m]) > 0
-            or holdfast_reserves_total{outcome="outcome_unknown"} unless holdfast_reserves_total offset 10m
-          )
+          max by (tenant, endpoint) (holdfast_keys_held)
+          and max by (tenant, endpoint) (holdfast_oldest_held_key_age_seconds) > 60
         for: 1m
         labels:
           severity: page
         annotations:
-          summary: "retries on {{ $labels.endpoint }} of {{ $labels.tenant }} are refused, because an outcome is unknown"
-          description: "The request may have run. Find out, and resolve its key."
+          summary: "held keys on {{ $labels.endpoint }} of {{ $labels.tenant }}: {{ $value }}"
+          description: "Their requests may have run, and their retries are refused. Find out, and resolve them."
           runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
 
       - alert: HoldfastKeysReused

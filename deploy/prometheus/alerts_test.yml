@@ -300,11 +300,15 @@ tests:
               description: A restore would lack everything since the last one. Read the output of the backup job.
               runbook_url: https://holdfast.example/docs/operations/old-backup.md
 
-  - name: a first unknown outcome, a client that reuses keys, and a tenant that fills its quota
+  - name: held keys that nobody recovers, a client that reuses keys, and a tenant that fills its quota
     interval: 1m
     input_series:
-      - series: holdfast_reserves_total{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge", outcome="outcome_unknown"}
-        values: _x20 1x40
+      - series: holdfast_keys_held{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge"}
+        values: 2x35 stale
+      - series: holdfast_keys_held{job="holdfast", instance="pay-2", tenant="shop", endpoint="charge"}
+        values: 2x35 stale
+      - series: holdfast_oldest_held_key_age_seconds{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge"}
+        values: 40x19 40+60x15 stale
       - series: holdfast_modified_replay_alarms_total{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge"}
         values: 0x20 1x40
       - series: holdfast_tenant_keys{job="holdfast", instance="pay-1", tenant="shop"}
@@ -317,8 +321,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, tenant: shop, endpoint: charge }
             exp_annotations:
-              summary: retries on charge of shop are refused, because an outcome is unknown
-              description: The request may have run. Find out, and resolve its key.
+              summary: "held keys on charge of shop: 2"
+              description: Their requests may have run, and their retries are refused. Find out, and resolve them.
               runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
       - alertname: HoldfastKeysReused
         eval_time: 23m
@@ -337,6 +341,7 @@ tests:
               description: At 100% its new keys are refused.
               runbook_url: https://holdfast.example/docs/operations/quota.md
       - { alertname: HoldfastQuotaNear, eval_time: 15m, exp_alerts: [] }
+      - { alertname: HoldfastOutcomesUnknown, eval_time: 19m, exp_alerts: [] }
       - { alertname: HoldfastOutcomesUnknown, eval_time: 45m, exp_alerts: [] }
       - { alertname: HoldfastKeysReused, eval_time: 45m, exp_alerts: [] }
 

@@ -188,6 +188,16 @@ pub const CREDENTIAL_GRACE_MS: u64 = 86_400_000;
 pub const MAX_ENDPOINTS_LISTED: usize = 1_000;
 /// Endpoints of one tenant with keys in one partition: their usage is counted in memory.
 pub const MAX_TENANT_ENDPOINTS: usize = 10_000;
+/// Answers of one key that operators may retract. Each keeps its response until the key expires.
+pub const MAX_RETRACTIONS: usize = 32;
+/// Bytes of the cause of an attempt, and of a correlation id. Longer ones are cut, since they only inform a person.
+pub const MAX_STORY_TEXT_BYTES: usize = 128;
+/// Keys that one verdict on many keys takes. Their list is in memory: about 100 MB.
+pub const MAX_BULK_VERDICT_KEYS: usize = 1_000_000;
+/// Calls that such a verdict has in flight: enough to share the syncs of the log, and too few to delay orders.
+pub const BULK_VERDICT_CALLS: usize = 128;
+/// Keys that its report names as unchanged. Further ones are counted.
+pub const MAX_SHOWN_LEFT_KEYS: usize = 20;
 /// Entries in the audit log of one partition. The oldest are removed first.
 pub const MAX_AUDIT_ENTRIES: u64 = 100_000;
 /// Audit entries in one response.
@@ -312,8 +322,6 @@ pub const SNAPSHOT_INSTALL_MS: u64 = 120_000;
 pub const SNAPSHOT_FREE_DISK_BYTES: u64 = DEFAULT_MIN_FREE_DISK_BYTES;
 /// How long a snapshot that an operator requests may take, in milliseconds: it flushes the memory of one group.
 pub const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
-/// Unknown outcomes that the console lists, the oldest first: at most 1 MiB.
-pub const MAX_BACKLOG_KEYS: usize = 1_000;
 /// Open conflicts that the console counts.
 pub const MAX_COUNTED_CONFLICTS: usize = 1_000;
 /// Reports of `holdfast governance` that a node computes or sends at a time: each takes a processor, and its text
@@ -454,10 +462,6 @@ pub const BLOB_BYTES: u64 = 4 * 1024;
 pub const MAX_KEYS_IN_PROGRESS: usize = 1_000_000;
 /// Bytes of memory for such a key on the partition's leader: its lease, its place in the queue of expiries, its name.
 pub const KEY_IN_PROGRESS_BYTES: u64 = 600;
-/// The old name of [`MAX_KEYS_IN_PROGRESS`].
-pub const MAX_HELD_KEYS: usize = MAX_KEYS_IN_PROGRESS;
-/// The old name of [`KEY_IN_PROGRESS_BYTES`].
-pub const HELD_KEY_BYTES: u64 = KEY_IN_PROGRESS_BYTES;
 /// Bytes of one node's recent outcomes, for callers that watch keys: about half a million.
 pub const OUTCOME_FEED_BYTES: usize = 64 * 1024 * 1024;
 /// Calls of one node that wait for outcomes. Each reads all new ones, of every tenant.

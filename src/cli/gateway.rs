@@ -66,6 +66,11 @@ pub(crate) struct Gateway {
     #[arg(long, value_name = "DIR", requires = "embedded")]
     data_dir: Option<PathBuf>,
 
+    /// Address and port of the embedded store for `holdfast ctl`, its console and its metrics, such as 127.0.0.1:7400. It
+    /// has no login, so the address has to be a loopback address
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "embedded")]
+    store_listen: Option<SocketAddr>,
+
     /// How bad a double execution is, for the embedded store: critical, high, medium or low
     #[arg(long, value_name = "CLASS", default_value_t = Severity::High, requires = "embedded")]
     severity: Severity,
@@ -103,6 +108,12 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
             "--embedded needs a place for its keys, or every retry would run again after a restart: add --data-dir holdfast-data"
         )));
     }
+    if flags.store_listen.is_some_and(|address| !address.ip().is_loopback()) {
+        return Err(CommandError::usage(anyhow::anyhow!(
+            "--store-listen would show every stored response to other machines: name a loopback address such as \
+             127.0.0.1:7400, and reach it with `ssh -L`"
+        )));
+    }
     // Before any thread starts, because it removes its variables from the environment.
     let socket = listenfd::ListenFd::from_env().take_tcp_listener(0).ok().flatten();
     let mut start = match &flags.config {
@@ -114,9 +125,8 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     warn_of_ignored_nodes(&flags);
     let embedded = flags.embedded.then(|| {
         let settings = Settings {
-            // Only this process uses the store.
-            listen: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
-            console: Some(ConsoleMode::Off.to_string()),
+            listen: Some(flags.store_listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)))),
+            console: Some(if flags.store_listen.is_some() { ConsoleMode::Act } else { ConsoleMode::Off }.to_string()),
             severity: Some(flags.severity.to_string()),
             fingerprint_version: flags.fingerprint_version,
             // Nobody could raise a lower limit here, so only routes and policies limit the responses.
@@ -191,6 +201,7 @@ async fn serve(
     let mut signals = Signals::new()?;
     let exporter = start_traces(traces, Source::Gateway);
     let tenant = start.settings.tenant.clone();
+    let has_console = embedded.as_ref().is_some_and(|settings| settings.console != ConsoleMode::Off);
     let starting = async {
         let node = match embedded {
             Some(settings) => Some(Node::start(settings, &NodeHealth::default()).await.map_err(node_start_error)?),
@@ -219,7 +230,8 @@ async fn serve(
         Some(data) => format!("in this process, {data}"),
         None => format!("at {}", gateway.nodes().join(", ")),
     };
-    let commands = node.as_ref().map(|node| resolve_commands(node.local_addr(), &tenant)).unwrap_or_default();
+    let commands =
+        node.as_ref().map(|node| resolve_commands(node.local_addr(), &tenant, has_console)).unwrap_or_default();
     output::emit(&welcome(&gateway, &store, &commands))?;
     let stopped = signals.unless_signaled(store_stopped(node.as_ref())).await;
     let ending = async {
@@ -270,8 +282,16 @@ fn gateway_start_error(error: GatewayError) -> CommandError {
     CommandError { exit, error: error.into() }
 }
 
-/// The commands for held keys in an embedded store. Its port is chosen at each start, so `ctl` cannot guess it.
-fn resolve_commands(store: SocketAddr, tenant: &str) -> String {
+/// The commands for held keys in an embedded store. Unless it is named, its port is chosen at each start.
+fn resolve_commands(store: SocketAddr, tenant: &str, has_console: bool) -> String {
+    let console = match has_console {
+        true => {
+            format!("The console is at http://{store}/console/, and the store's metrics are at http://{store}/metrics")
+        }
+        false => {
+            "For a console, and for metrics that alert you to held keys, add --store-listen 127.0.0.1:7400".to_owned()
+        }
+    };
     let key = format!("holdfast ctl --address http://{store} key");
     format!(
         "\
@@ -281,6 +301,8 @@ List the keys that are running or held. Check at the service whether one was exe
   {key} list {tenant} --state outcome_unknown
   {key} resolve {tenant} KEY --executed-status 201 --body-file FILE --reason WHY
   {key} resolve {tenant} KEY --not-executed --reason WHY
+
+{console}
 
 "
     )

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use holdfast_client::proto::v1;
 
-use crate::base::clock;
 use crate::base::time::Span;
+use crate::base::{clock, humanize};
 
 /// The longest duration that is accepted: no run needs more than a week.
 const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -68,28 +68,9 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     number.checked_mul(each).ok_or_else(|| format!("{text} is too large"))
 }
 
-/// Parses a point in time into milliseconds since the Unix epoch: a duration before now, such as `2h` or `2h ago`,
-/// or a time in UTC, such as `2026-11-24` or `2026-11-24T08:00:00Z`.
-///
-/// # Errors
-/// When the text is neither.
+/// Parses a duration that counts back from now, or a time in UTC, into milliseconds since the Unix epoch.
 pub(crate) fn since(text: &str) -> Result<u64, String> {
-    match text.strip_suffix(" ago").unwrap_or(text).parse::<Span>() {
-        Ok(ago) => Ok(clock::wall_unix_ms().saturating_sub(ago.ms())),
-        Err(_) => time(text).ok_or_else(|| {
-            format!(
-                "{text:?} is neither a duration nor a time in UTC: write for example 2h, 7d, 2026-11-24 or \
-                 2026-11-24T08:00:00Z"
-            )
-        }),
-    }
-}
-
-/// Parses a date, or a date and a time with a `Z`, from 1970 on.
-fn time(text: &str) -> Option<u64> {
-    let whole = if text.contains('T') { text.to_owned() } else { format!("{text}T00:00:00Z") };
-    let time = chrono::DateTime::parse_from_rfc3339(&whole).ok().filter(|_| whole.ends_with('Z'))?;
-    u64::try_from(time.timestamp_millis()).ok()
+    humanize::parse_moment(text, clock::wall_unix_ms())
 }
 
 /// Parses a fencing token `<epoch>.<sequence>`, such as `1.42`.

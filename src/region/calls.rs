@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use holdfast_client::http::Quota;
+use holdfast_client::http::{Quota, is_outcome_mark};
 
 use crate::base::clock::Monotonic;
 use crate::base::ids::{
@@ -13,6 +13,7 @@ use crate::base::ids::{
 use crate::base::time::LogTime;
 use crate::rules::reservation::record::{Checkpoint, HistoryEvent, Record, RecordState};
 use crate::rules::reservation::reply::{CompletionResult, Limit};
+use crate::rules::reservation::story::RequestDetails;
 use crate::storage::codec::pb;
 
 /// A response envelope: the first response, which every retry gets.
@@ -41,6 +42,16 @@ impl Envelope {
         }
     }
 
+    /// The cause for the story of its key, if the response is a failure whose work may have happened. A failed gRPC call has
+    /// the status 200, and only the mark of its middleware.
+    pub(crate) fn failure(&self) -> Option<Box<str>> {
+        let is_marked = self.headers.iter().any(|(name, value)| is_outcome_mark(name, value));
+        match self.status {
+            ..400 => is_marked.then(|| "status".into()),
+            status => (is_marked || status >= 500).then(|| format!("status {status}").into()),
+        }
+    }
+
     /// Converts a stored message into an envelope.
     #[must_use]
     pub fn from_stored(stored: pb::Envelope) -> Self {
@@ -62,6 +73,8 @@ pub struct ReserveCall {
     /// Method and path of the request, if they are known and are not that name. Their policy may apply instead.
     /// `(job)` for a job.
     pub path: Option<EndpointName>,
+    /// The id under which the service logs the request. Empty if it is not known.
+    pub correlation_id: String,
     /// Fingerprint of the request.
     pub fingerprint: Fingerprint,
     /// Who has sent the request, if middleware says so.
@@ -130,6 +143,8 @@ pub struct ExtendCall {
     pub grant: GrantCall,
     /// The new lease, in milliseconds.
     pub lease_ms: u32,
+    /// Why the attempt has ended without an outcome, if it has.
+    pub cause: Option<Box<str>>,
 }
 
 /// Stores a checkpoint with a grant.
@@ -175,6 +190,8 @@ pub struct ResolveCall {
     pub actor: String,
     /// Reason for the verdict.
     pub reason: String,
+    /// The revision of the stored failure or the verdict that this one corrects.
+    pub corrects: Option<u32>,
 }
 
 /// A grant as the client receives it.
@@ -368,6 +385,14 @@ pub struct KeyDetails {
     pub history: Vec<HistoryEvent>,
     /// Number of older events that are no longer stored.
     pub history_dropped: u64,
+    /// When the last request began.
+    pub began_at: Option<LogTime>,
+    /// Why it has no outcome, or has failed.
+    pub cause: Option<String>,
+    /// Its path and correlation id, not protected.
+    pub request: RequestDetails,
+    /// See [`Record::revision`].
+    pub revision: Option<u32>,
 }
 
 impl KeyDetails {
@@ -386,6 +411,10 @@ impl KeyDetails {
             retention_ms: record.terms.retention_ms,
             completed_at: record.answer.map(|answer| answer.completed_at),
             expires_at: record.expires_at(),
+            began_at: record.began_at(),
+            cause: record.cause().map(str::to_owned),
+            revision: record.revision(),
+            request: record.story.map(|story| story.request).unwrap_or_default(),
             endpoint: record.endpoint,
             checkpoint: record.checkpoint,
             envelope,

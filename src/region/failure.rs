@@ -316,6 +316,9 @@ pub enum InvalidInput {
         /// Age of the current cluster key, in milliseconds.
         age_ms: u64,
     },
+    /// The key has the most corrections that a record keeps.
+    #[error("the outcome of this key was corrected {0} times, which is the limit: it stays until the key expires")]
+    Corrections(usize),
     /// The call needs a later version of the cluster.
     #[error("version {version} of the cluster has no {lacks}: run `holdfast ctl upgrade finish` first")]
     NeedsUpgrade {

@@ -76,6 +76,7 @@ pub(crate) fn reserve(name: &str) -> ReserveCall {
         client_version: String::new(),
         is_region_unreachable: false,
         only_compares: false,
+        correlation_id: String::new(),
         caller: None,
         is_shared: false,
         is_repeatable: true,
@@ -295,6 +296,7 @@ pub(crate) fn grant_operation(name: &str) -> LogOperation {
         nonce: call.nonce,
         doubt: Doubt::Settled,
         expected_token: None,
+        request: None,
     };
     key_operation(name, CommandKind::Reserve(Box::new(reserve)), bytes::Bytes::new())
 }
@@ -321,6 +323,7 @@ pub(crate) fn complete_operation(name: &str) -> LogOperation {
         envelope: digest,
         retention_ms: None,
         answered_elsewhere: false,
+        failure: None,
     };
     key_operation(name, CommandKind::Complete(Box::new(complete)), bytes)
 }

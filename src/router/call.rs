@@ -160,6 +160,7 @@ impl Call for ReserveCall {
             caller: self.caller.map(|caller| Bytes::copy_from_slice(&caller.0)).unwrap_or_default(),
             shared: self.is_shared,
             repeatable: self.is_repeatable,
+            correlation_id: self.correlation_id.clone(),
         };
         ForwardCall {
             fingerprint_version: self.fingerprint.version,
@@ -259,7 +260,8 @@ impl Call for ExtendCall {
     fn to_message(&self) -> ForwardCall {
         let (tenant, key) = tenant_and_key(&self.grant.key);
         let (token, lease_ms) = (self.grant.token.clone(), self.lease_ms);
-        message(Message::Extend(v1::ExtendRequest { tenant, key, token, lease_ms }))
+        let cause = self.cause.as_deref().unwrap_or_default().to_owned();
+        message(Message::Extend(v1::ExtendRequest { tenant, key, token, lease_ms, cause }))
     }
 
     fn parse_answer(answer: ForwardAnswer) -> Option<v1::ExtendResponse> {
@@ -378,6 +380,7 @@ impl Call for ResolveCall {
             verdict: Some(verdict),
             actor: self.actor.clone(),
             reason: self.reason.clone(),
+            corrects: self.corrects,
         }))
     }
 

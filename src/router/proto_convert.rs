@@ -172,7 +172,13 @@ fn replay(replay: Replay) -> v1::Replay {
 }
 
 fn record(found: KeyDetails) -> v1::Record {
+    let (path, correlation_id) = found.request.texts();
     v1::Record {
+        path: path.to_owned(),
+        correlation_id: correlation_id.to_owned(),
+        began_at_unix_ms: found.began_at.map_or(0, LogTime::unix_ms),
+        cause: found.cause.unwrap_or_default(),
+        revision: found.revision,
         state: key_state(found.state),
         endpoint: found.endpoint.as_str().to_owned(),
         fingerprint_version: found.fingerprint_version,
@@ -246,7 +252,7 @@ fn stale_token(state: RecordState) -> v1::StaleToken {
 pub(crate) fn key_state(state: RecordState) -> i32 {
     let state = match state {
         RecordState::Absent => v1::KeyState::Absent,
-        RecordState::Held => v1::KeyState::Held,
+        RecordState::InProgress => v1::KeyState::Held,
         RecordState::Lapsed => v1::KeyState::Lapsed,
         RecordState::OutcomeUnknown => v1::KeyState::OutcomeUnknown,
         RecordState::Released => v1::KeyState::Released,

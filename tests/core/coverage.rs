@@ -51,19 +51,19 @@ every!(REPLIES, reply: KeyReply, {
     KeyReply::Checkpointed => "checkpointed",
     KeyReply::Claimed(_) => "claimed",
     KeyReply::NotClaimable(RecordState::Absent) => "not claimable: absent",
-    KeyReply::NotClaimable(RecordState::Held) => "not claimable: in progress",
+    KeyReply::NotClaimable(RecordState::InProgress) => "not claimable: in progress",
     KeyReply::NotClaimable(RecordState::Lapsed) => "not claimable: lapsed",
     KeyReply::NotClaimable(RecordState::OutcomeUnknown) => "not claimable: outcome unknown",
     KeyReply::NotClaimable(RecordState::Released) => "not claimable: released",
     KeyReply::NotClaimable(RecordState::Completed) => "not claimable: completed",
     KeyReply::Resolved(RecordState::Absent) => "resolved: absent",
-    KeyReply::Resolved(RecordState::Held) => "resolved: in progress",
+    KeyReply::Resolved(RecordState::InProgress) => "resolved: in progress",
     KeyReply::Resolved(RecordState::Lapsed) => "resolved: lapsed",
     KeyReply::Resolved(RecordState::OutcomeUnknown) => "resolved: outcome unknown",
     KeyReply::Resolved(RecordState::Released) => "resolved: released",
     KeyReply::Resolved(RecordState::Completed) => "resolved: completed",
     KeyReply::StaleToken(RecordState::Absent) => "stale token: absent",
-    KeyReply::StaleToken(RecordState::Held) => "stale token: in progress",
+    KeyReply::StaleToken(RecordState::InProgress) => "stale token: in progress",
     KeyReply::StaleToken(RecordState::Lapsed) => "stale token: lapsed",
     KeyReply::StaleToken(RecordState::OutcomeUnknown) => "stale token: outcome unknown",
     KeyReply::StaleToken(RecordState::Released) => "stale token: released",
@@ -100,7 +100,7 @@ every!(EVENTS, event: EventKind, {
 
 every!(STATES, state: RecordState, {
     RecordState::Absent => "absent",
-    RecordState::Held => "in progress",
+    RecordState::InProgress => "in progress",
     RecordState::Lapsed => "lapsed",
     RecordState::OutcomeUnknown => "outcome unknown",
     RecordState::Released => "released",
@@ -108,7 +108,7 @@ every!(STATES, state: RecordState, {
 });
 
 every!(PHASES, phase: Phase, {
-    Phase::Held { lease_ms: _, lease_revision: _ } => "in progress",
+    Phase::InProgress { lease_ms: _, lease_revision: _ } => "in progress",
     Phase::Lapsed => "lapsed",
     Phase::Released => "released",
     Phase::Completed { envelopes: _, late: false } => "completed",

@@ -263,7 +263,7 @@ fn tokens() {
 fn rows() {
     let (key, partition) = (samples::key(), GroupId(513));
     let (from, until) = keys::expiries(LogTime::from_unix_ms(1), LogTime::from_unix_ms(samples::AT));
-    let (marks_from, marks_until) = keys::all_held();
+    let (marks_from, marks_until) = keys::all_in_progress();
     let digest = Digest([0xe1; 32]);
     let table: [(&str, Vec<u8>); 21] = [
         ("family", keys::family(partition, 0).into_bytes()),
@@ -279,7 +279,7 @@ fn rows() {
         ("expiry", keys::expiry(LogTime::from_unix_ms(samples::AT), &key)),
         ("expiries-from", from),
         ("expiries-until", until),
-        ("held", keys::held(&key)),
+        ("held", keys::in_progress(&key)),
         ("all-held", [marks_from, marks_until].concat()),
         ("horizon", keys::horizon(&samples::tenant(), &samples::endpoint())),
         ("later-family", keys::family(partition, 7).into_bytes()),
@@ -474,7 +474,7 @@ proptest! {
         prop_assert!(record::decode_envelope(shared.clone(), &Digest([1; 32])).is_err());
         let _ = decode_message::<pb::GroupState>("a state", shared.clone());
         let _ = decode_message::<pb::Entry>("an entry", shared);
-        let _ = (keys::parse_held(&bytes), keys::parse_expiry(&bytes), keys::entry_index(&bytes));
+        let _ = (keys::parse_in_progress(&bytes), keys::parse_expiry(&bytes), keys::entry_index(&bytes));
         let key = ClusterKey { id: 0, secret: [1; 32], created_at: LogTime::default() };
         prop_assert!(verify(std::slice::from_ref(&key), &text).is_err());
         let numbered = format!("1.1.{text}");

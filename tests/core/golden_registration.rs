@@ -61,7 +61,15 @@ fn regional_operations() -> Vec<LogOperation> {
         RegistrationCommand::Discard { key: key.clone(), last: samples::token(9), position: 12, read_at: 72 },
     ];
     let (fingerprint, endpoint) = (samples::request(), samples::endpoint());
-    let reserve = Reserve { fingerprint, endpoint, terms, nonce: None, doubt: Doubt::Settled, expected_token: None };
+    let reserve = Reserve {
+        fingerprint,
+        endpoint,
+        terms,
+        nonce: None,
+        doubt: Doubt::Settled,
+        expected_token: None,
+        request: None,
+    };
     let on_key = |kind, homing, registration| {
         let (key, command) = (key.clone(), KeyCommand { epoch: Epoch(3), kind });
         LogOperation::Key(Box::new(KeyOperation {
@@ -74,7 +82,16 @@ fn regional_operations() -> Vec<LogOperation> {
         }))
     };
     let (endpoint, attempts) = (samples::endpoint(), samples::minimal_record().attempts);
-    let import = Import { endpoint, terms, attempts, checkpoint: None, is_newer_checkpoint: false, answered: false };
+    let import = Import {
+        endpoint,
+        terms,
+        attempts,
+        checkpoint: None,
+        is_newer_checkpoint: false,
+        answered: false,
+        retracted: Vec::new(),
+        story: None,
+    };
     let import = ImportOperation { key: key.clone(), home: eu(), homing: Homing::Registered, epoch: Epoch(3), import };
     let others = [
         on_key(CommandKind::Reserve(Box::new(reserve)), Homing::Registered, Some(300)),
@@ -200,7 +217,14 @@ fn global_rows_and_mutations() {
     let decode = |from: &[u8]| multi_region::decode_record(from.to_vec());
     frozen("merged-v1-registered", &merged, &multi_region::encode_record(&merged), decode);
 
-    let change = KeyChange { key: samples::key(), attempts, checkpoint_update: None, is_registered: true };
+    let change = KeyChange {
+        key: samples::key(),
+        attempts,
+        checkpoint_update: None,
+        is_registered: true,
+        retracted: Vec::new(),
+        story: None,
+    };
     let changes = [
         ("registered", StreamChange::Key(Box::new(change))),
         ("ended", StreamChange::RegistrationsEnded { below: 300 }),

@@ -99,7 +99,7 @@ impl HistoryChecker {
         };
         let ended = match before.state() {
             RecordState::Completed | RecordState::Released | RecordState::Lapsed => true,
-            RecordState::Absent | RecordState::Held | RecordState::OutcomeUnknown => false,
+            RecordState::Absent | RecordState::InProgress | RecordState::OutcomeUnknown => false,
         };
         hold(ended, "only an ended record is removed")?;
         let life = self.lives.remove(key).unwrap_or_default();
@@ -181,7 +181,7 @@ impl HistoryChecker {
             Some(Phase::Completed { envelopes, .. }) => {
                 envelopes.contains(digest) || envelopes.len() >= limits::MAX_ENVELOPES_PER_TOKEN
             }
-            Some(Phase::Held { .. } | Phase::Lapsed | Phase::Released) | None => false,
+            Some(Phase::InProgress { .. } | Phase::Lapsed | Phase::Released) | None => false,
         };
         hold(life.reported.iter().all(|(token, digest)| kept(token, digest)), "no reported outcome is dropped")?;
         hold(record.answer == life.answer.as_ref().map(|(_, answer)| *answer), "the first answer stays the answer")?;
@@ -368,13 +368,13 @@ fn well_formed(record: &Record) -> Result<(), String> {
     hold(sorted, "attempts are in the order of their tokens")?;
     hold(record.history.len() <= limits::MAX_HISTORY, "the history is bounded")?;
     hold(
-        record.active_grant().is_some() == (record.state() == RecordState::Held),
+        record.active_grant().is_some() == (record.state() == RecordState::InProgress),
         "a key in progress has a running lease",
     )?;
     hold(record.answer.is_some() == (record.state() == RecordState::Completed), "a completed key has an answer")?;
     let ends = match record.state() {
         RecordState::Completed | RecordState::Released | RecordState::Lapsed => true,
-        RecordState::Absent | RecordState::Held | RecordState::OutcomeUnknown => false,
+        RecordState::Absent | RecordState::InProgress | RecordState::OutcomeUnknown => false,
     };
     hold(record.expires_at().is_some() == ends, "a record expires if and only if it has ended")?;
     let answer = record.answer.is_none_or(|answer| record.envelopes().any(|digest| digest == answer.envelope));

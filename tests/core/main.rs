@@ -22,6 +22,7 @@ mod golden_protection;
 mod golden_registration;
 mod golden_runs;
 mod golden_saga_stages;
+mod golden_stories;
 mod golden_tenant_moves;
 mod golden_traffic;
 mod invariants;

@@ -201,7 +201,7 @@ caught! {
 
     /// A second grant is made while the first is in progress.
     grants_what_is_in_progress, "at most one valid grant at a time": |record, command, context| {
-        let mut lapsed = record.filter(|record| record.state() == RecordState::Held).cloned();
+        let mut lapsed = record.filter(|record| record.state() == RecordState::InProgress).cloned();
         if let Some(last) = lapsed.as_mut().and_then(|record| record.attempts.last_mut()) {
             last.phase = Phase::Lapsed;
         }
@@ -279,7 +279,7 @@ caught! {
     voids_what_was_extended, "a grant that was extended is never voided": |record, command, context| {
         let mut first = record.filter(|_| matches!(command.kind, CommandKind::Void { .. })).cloned();
         first.iter_mut().flat_map(|record| &mut record.attempts).for_each(|attempt| {
-            if let Phase::Held { lease_revision, .. } = &mut attempt.phase {
+            if let Phase::InProgress { lease_revision, .. } = &mut attempt.phase {
                 *lease_revision = 0;
             }
         });

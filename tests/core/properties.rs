@@ -203,7 +203,7 @@ fn name(key: usize) -> &'static str {
 /// Converts a record to the form of the reference.
 fn view(record: &Record) -> ExpectedRecord {
     let fate = |phase: &Phase| match phase {
-        Phase::Held { lease_ms, lease_revision } => {
+        Phase::InProgress { lease_ms, lease_revision } => {
             GrantEnd::Running { lease_ms: *lease_ms, revision: *lease_revision }
         }
         Phase::Lapsed => GrantEnd::Unknown,

@@ -115,7 +115,7 @@ fn breaks(value: &Record) -> Vec<&'static str> {
     let pairs = value.attempts.iter().zip(value.attempts.iter().skip(1));
     let completed = value.attempts.iter().filter_map(|attempt| match &attempt.phase {
         Phase::Completed { envelopes, .. } => Some((attempt.token, envelopes)),
-        Phase::Held { .. } | Phase::Lapsed | Phase::Released => None,
+        Phase::InProgress { .. } | Phase::Lapsed | Phase::Released => None,
     });
     let completed: Vec<_> = completed.collect();
     let has_reported = |token, envelope| completed.iter().any(|(of, has)| *of == token && has.contains(&envelope));

@@ -125,7 +125,7 @@ pub(crate) fn record(record: &Record) -> String {
 
 fn attempt(attempt: &Attempt) -> String {
     let phase = match &attempt.phase {
-        Phase::Held { lease_ms, lease_revision } => format!("held lease={lease_ms}/{lease_revision}"),
+        Phase::InProgress { lease_ms, lease_revision } => format!("held lease={lease_ms}/{lease_revision}"),
         Phase::Lapsed => "lapsed".to_owned(),
         Phase::Released => "released".to_owned(),
         Phase::Completed { envelopes, late } => {
@@ -180,7 +180,7 @@ pub(crate) fn swept(swept: SweepDecision) -> String {
 fn state(state: RecordState) -> &'static str {
     match state {
         RecordState::Absent => "absent",
-        RecordState::Held => "held",
+        RecordState::InProgress => "held",
         RecordState::Lapsed => "lapsed",
         RecordState::OutcomeUnknown => "outcome-unknown",
         RecordState::Released => "released",

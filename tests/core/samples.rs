@@ -97,7 +97,7 @@ pub(crate) fn full_record() -> Record {
             attempt(2, None, completed(true)),
             attempt(3, Some(nonce(0x03)), Phase::Lapsed),
             attempt(4, None, Phase::Released),
-            attempt(5, Some(nonce(0x05)), Phase::Held { lease_ms: 30_000, lease_revision: 2 }),
+            attempt(5, Some(nonce(0x05)), Phase::InProgress { lease_ms: 30_000, lease_revision: 2 }),
         ],
         checkpoint: Some(point()),
         answer: Some(StoredAnswer {
@@ -123,6 +123,8 @@ pub(crate) fn full_record() -> Record {
         envelope_bytes: 0,
         answered_elsewhere: false,
         home: None,
+        retracted: Vec::new(),
+        story: None,
     }
 }
 
@@ -150,7 +152,7 @@ pub(crate) fn minimal_record() -> Record {
         fingerprint: Fingerprint { version: 0, selection: 0, digest: [0].into(), owner: None },
         nonce: None,
         flagged: false,
-        phase: Phase::Held { lease_ms: 0, lease_revision: 0 },
+        phase: Phase::InProgress { lease_ms: 0, lease_revision: 0 },
     };
     Record::with_attempts(EndpointName::parse("p").expect("an endpoint"), terms, vec![attempt])
 }
@@ -174,6 +176,7 @@ fn reserve(doubt: Doubt, known: Option<FencingToken>, name: Option<Nonce>) -> Lo
         nonce: name,
         doubt,
         expected_token: known,
+        request: None,
     };
     on_key(CommandKind::Reserve(Box::new(reserve)), b"")
 }
@@ -188,6 +191,7 @@ fn complete(name: Option<Nonce>, retention_ms: Option<u64>) -> LogOperation {
         envelope: digest(0xe1),
         retention_ms,
         answered_elsewhere: false,
+        failure: None,
     };
     on_key(CommandKind::Complete(Box::new(complete)), b"\x01envelope")
 }
@@ -233,7 +237,7 @@ pub(crate) fn full_batch() -> Batch {
             complete(Some(nonce(0x01)), Some(1_000)),
             complete(None, None),
             on_key(CommandKind::Release { token: token(10) }, b""),
-            on_key(CommandKind::Extend { token: token(10), lease_ms: 5_000 }, b""),
+            on_key(CommandKind::Extend { token: token(10), lease_ms: 5_000, cause: None }, b""),
             on_key(CommandKind::Checkpoint { token: token(10), checkpoint: point() }, b""),
             on_key(
                 CommandKind::Claim {

@@ -275,6 +275,7 @@ impl Arguments {
                     Some(text) => token(text),
                 },
                 terms: self.terms(),
+                request: None,
             })),
             "complete" => CommandKind::Complete(Box::new(Complete {
                 token: self.token(),
@@ -285,9 +286,14 @@ impl Arguments {
                 retention_ms: self.number("retention"),
                 answered_elsewhere: self.text("answered").is_some(),
                 terms: self.terms(),
+                failure: None,
             })),
             "release" => CommandKind::Release { token: self.token() },
-            "extend" => CommandKind::Extend { token: self.token(), lease_ms: self.small("lease").unwrap_or(30_000) },
+            "extend" => CommandKind::Extend {
+                token: self.token(),
+                lease_ms: self.small("lease").unwrap_or(30_000),
+                cause: None,
+            },
             "checkpoint" => self.checkpoint(),
             "claim" => CommandKind::Claim {
                 scope: match self.text("scope").as_deref() {

@@ -156,6 +156,7 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
                 Known::Nothing => None,
                 Known::Stale => Some(token(Named::Issued(1))),
             },
+            request: None,
         })),
         Ask::Complete { token: named, envelope: name, retention_ms } => CommandKind::Complete(Box::new(Complete {
             token: token(*named),
@@ -166,9 +167,12 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
             envelope: envelope(&format!("envelope {name}")),
             retention_ms: *retention_ms,
             answered_elsewhere: false,
+            failure: None,
         })),
         Ask::Release { token: named } => CommandKind::Release { token: token(*named) },
-        Ask::Extend { token: named, lease_ms } => CommandKind::Extend { token: token(*named), lease_ms: *lease_ms },
+        Ask::Extend { token: named, lease_ms } => {
+            CommandKind::Extend { token: token(*named), lease_ms: *lease_ms, cause: None }
+        }
         Ask::Checkpoint { token: named, name } => CommandKind::Checkpoint {
             token: token(*named),
             checkpoint: Checkpoint::new(format!("step {name}").into(), [*name].into()),

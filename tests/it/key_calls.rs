@@ -1,10 +1,12 @@
 //! Helpers for tests of keys: each makes one call, and returns the expected outcome or an error that names the actual
 //! one.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 
 use crate::call_error::CallError;
@@ -204,7 +206,7 @@ pub(crate) async fn release(client: &Client, key: &str, token: &str) -> GrantCal
 pub(crate) async fn extend(client: &Client, key: &str, token: &str, lease_ms: u32) -> GrantCallResult {
     use api::extend_response::Outcome;
     let (tenant, key, token) = (TENANT.to_owned(), key.to_owned(), token.to_owned());
-    match client.extend(api::ExtendRequest { tenant, key, token, lease_ms }).await?.outcome {
+    match client.extend(api::ExtendRequest { tenant, key, token, lease_ms, ..Default::default() }).await?.outcome {
         Some(Outcome::Extended(_)) => Ok(Ok(())),
         Some(Outcome::StaleToken(stale)) => Ok(Err(stale.state())),
         None => Ok(Err(api::KeyState::Unspecified)),
@@ -249,12 +251,30 @@ pub(crate) async fn resolve(
     fencing: Option<api::FencingToken>,
     executed: Option<api::Envelope>,
 ) -> anyhow::Result<Result<api::KeyState, api::KeyState>> {
+    correct(client, key, &api::Record { fencing, ..api::Record::default() }, executed).await
+}
+
+/// The record of a key, which has to exist.
+pub(crate) async fn look_up(address: SocketAddr, key: &str) -> anyhow::Result<api::Record> {
+    let request = api::LookupRequest { tenant: TENANT.to_owned(), key: key.to_owned() };
+    let found = ReservationsClient::new(crate::client::channel(address)?).lookup(request).await?;
+    found.into_inner().record.with_context(|| format!("{key} has no record"))
+}
+
+/// Like [`resolve`], for the grant and the revision of a record.
+pub(crate) async fn correct(
+    client: &Client,
+    key: &str,
+    seen: &api::Record,
+    executed: Option<api::Envelope>,
+) -> anyhow::Result<Result<api::KeyState, api::KeyState>> {
     use api::resolve_request::Verdict;
     use api::resolve_response::Outcome;
     let request = api::ResolveRequest {
         tenant: TENANT.to_owned(),
         key: key.to_owned(),
-        fencing,
+        fencing: seen.fencing,
+        corrects: seen.revision,
         verdict: Some(executed.map_or(Verdict::NotExecuted(api::NotExecuted {}), Verdict::Executed)),
         actor: "ada@example.com".to_owned(),
         reason: "the bank's statement of that day".to_owned(),

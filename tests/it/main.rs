@@ -63,6 +63,7 @@ mod gateway_process;
 mod grant_gap;
 mod growth;
 mod health_port;
+mod held_keys;
 mod json_session;
 mod key_calls;
 mod key_lifecycle;

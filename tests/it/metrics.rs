@@ -47,7 +47,7 @@ impl Scraped {
     }
 
     /// The sum over all samples of a metric.
-    fn sum(&self, metric: &str) -> f64 {
+    pub(crate) fn sum(&self, metric: &str) -> f64 {
         let of_metric = |name: &str| name.split('{').next() == Some(metric);
         self.samples.iter().filter(|(name, _)| of_metric(name)).map(|(_, value)| value).sum()
     }

@@ -107,7 +107,6 @@ async fn a_list_has_every_selected_key_once_whatever_the_size_of_its_pages() -> 
         for (query, kinds) in [
             ("", &[""][..]),
             ("state=in_progress", &["held"]),
-            ("state=held", &["held"]),
             ("state=lapsed", &["lapsed"]),
             ("state=outcome_unknown", &["outcome_unknown"]),
             ("state=released", &["released", "suspended"]),
@@ -326,23 +325,6 @@ async fn the_beginning_of_a_request_never_equals_a_whole_one() -> anyhow::Result
         let body = json!({ "tenant": TENANT, "key": "k", "request": request });
         let answer = http::post(node.address(), "/v1/reserve", &body).await?.json()?;
         ensure!(text(&answer, "outcome") == outcome, "{body}: {answer}");
-    }
-    node.stop().await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_in_progress_have_two_names_and_the_old_filter_warns_once() -> anyhow::Result<()> {
-    let place = TestFolder::new()?;
-    let node = place.start().run().await?;
-    make(&Client::grpc(node.address())?, "held/1").await?;
-    for (state, warnings) in [("in_progress", 0), ("held", 1), ("held", 1)] {
-        ensure!(listed(node.address(), &format!("state={state}")).await?.len() == 1, "{state}");
-        let is_logged = async || Ok((node.output().matches("state=outcome_unknown").count() == warnings).then_some(()));
-        harness::until("the node has logged its warnings", LAPSE_TIMEOUT, is_logged).await?;
-    }
-    let page = String::from_utf8(http::get(node.address(), "/metrics").await?.body.to_vec())?;
-    for name in ["holdfast_keys_in_progress{", "holdfast_held_keys{"] {
-        ensure!(page.lines().filter(|line| line.starts_with(name) && line.ends_with(" 1")).count() == 1, "{name}");
     }
     node.stop().await
 }

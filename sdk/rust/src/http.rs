@@ -43,7 +43,7 @@ pub(crate) use self::caller::Caller;
 pub use self::caller::is_secret_header;
 #[cfg(feature = "tower")]
 pub(crate) use self::date::imf_fixdate;
-pub use self::disposition::{Disposition, Grace, TriedBefore};
+pub use self::disposition::{Disposition, Grace, Interruption, TriedBefore};
 #[cfg(feature = "tower")]
 pub(crate) use self::ending::{Ending, Reply};
 #[cfg(feature = "tower")]
@@ -59,10 +59,12 @@ pub use self::request_digest::{
 };
 pub use self::response_headers::{FENCING_TOKEN, ResponseHeaders, Status};
 pub use self::rules::{FailMode, MAX_BODY_BYTES, OnFailure, OnLapse, Rules, RulesError, Severity, Stage};
-pub use self::storable::{ALL_HEADERS, NEVER_STORED, UNSTORED_STATUSES, is_never_stored};
+pub use self::storable::{ALL_HEADERS, NEVER_STORED, UNSTORED_STATUSES, is_credential, is_never_stored};
 #[cfg(feature = "tower")]
 pub(crate) use self::stored_response::{REQUEST_SHA256, is_unknown_outcome, mark_unknown_outcome};
-pub use self::stored_response::{Response, Stored, Unavailable, decode_envelope, encode_outcome, encode_response};
+pub use self::stored_response::{
+    Response, Stored, Unavailable, decode_envelope, encode_outcome, encode_response, is_outcome_mark,
+};
 pub use self::webhook::WebhookSender;
 
 /// Error codes of protected services that are not in [`Refusal::CODES`]: those of sagas and webhooks, and one that only

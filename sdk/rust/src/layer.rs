@@ -75,7 +75,7 @@ use crate::http::Rules;
 
 pub use self::body::LayerBody;
 pub use self::builder::Builder;
-pub use self::comparison::ClientCertificate;
+pub use self::comparison::{ClientCertificate, CorrelationId};
 pub use self::events::{RequestEvent, Verdict};
 pub use self::execution::Execution;
 pub(crate) use self::execution::ReceivedStatuses;

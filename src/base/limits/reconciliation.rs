@@ -1,7 +1,8 @@
 //! Limits of `holdfast reconcile`, each with its unit and its reason.
 
-/// Keys that one run of `holdfast reconcile --apply` changes: a wrong plan is noticed before it has done much.
-pub const MAX_RECONCILED_CHANGES: usize = 1_000;
+/// Changed keys, and skipped ones, that the report of `--apply` names. Also the unfinished keys up to which `--seal` writes
+/// an audit entry for each.
+pub const MAX_REPORTED_CHANGES: usize = 1_000;
 /// Bytes of a row in an effects file or a plan: a response whose every character is escaped, and other columns.
 pub const MAX_RECONCILED_ROW_BYTES: usize = 256 * 1024;
 /// Bytes of a response in an effects file or a plan. Spreadsheets cut longer cells.

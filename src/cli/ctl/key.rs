@@ -43,7 +43,10 @@ pub(super) fn require_record<'a>(
     name: &KeyArgs,
     found: &'a v1::LookupResponse,
 ) -> Result<&'a v1::Record, CommandError> {
-    let missing = || anyhow!("there is no record of key {:?} of tenant {:?}", name.stored_key(), name.tenant);
+    let missing = || {
+        let hint = if name.scope.is_some() { "scope" } else { "tenant, and add --scope if its service has scopes" };
+        anyhow!("there is no record of key {:?} of tenant {:?}: check the {hint}", name.stored_key(), name.tenant)
+    };
     found.record.as_ref().ok_or_else(|| CommandError { exit: Exit::NoRecord, error: missing() })
 }
 

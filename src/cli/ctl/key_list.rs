@@ -1,5 +1,6 @@
 //! `holdfast ctl key list`.
 
+use clap::builder::NonEmptyStringValueParser;
 use holdfast_client::proto::v1;
 use serde_json::json;
 
@@ -8,52 +9,73 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::record_format;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-
-const STATES: [&str; 7] = ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "unfinished", "held"];
+use crate::cli::parse;
+use crate::serving::api::queries::{LISTED_STATES, in_listed_state};
 
 /// Flags of `holdfast ctl key list`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   holdfast ctl key list shop --state outcome_unknown
+  holdfast ctl key list shop --state failed --since 2h
   holdfast ctl key list shop --endpoint 'POST /v1/charges' --limit 20")]
 pub(super) struct List {
-    /// Tenant of the keys
-    #[arg(value_name = "TENANT", allow_hyphen_values = true)]
-    tenant: String,
+    #[command(flatten)]
+    filter: FilterArgs,
 
-    /// Only keys in this state. Keys that are held for an operator have `outcome_unknown`. Unfinished keys are lapsed,
-    /// have an unknown outcome, or were released with a checkpoint. The value `held` is the old name of `in_progress`
-    #[arg(long, value_name = "STATE", value_parser = STATES)]
+    /// Only keys in this state. Held keys have `outcome_unknown`. Failed keys are completed with a stored failure, such
+    /// as a 500. Unfinished keys are lapsed, held, or were released with a checkpoint
+    #[arg(long, value_name = "STATE", value_parser = LISTED_STATES)]
     state: Option<String>,
-
-    /// Only keys of the endpoint with exactly this name
-    #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
-    endpoint: Option<String>,
 
     /// Maximum number of keys
     #[arg(long, value_name = "COUNT", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     limit: u32,
 }
 
+/// The flags that select keys of a tenant.
+#[derive(Debug, clap::Args)]
+pub(super) struct FilterArgs {
+    /// Tenant of the keys
+    #[arg(value_name = "TENANT", allow_hyphen_values = true)]
+    tenant: String,
+
+    /// Only keys of the endpoint with exactly this name
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
+    endpoint: Option<String>,
+
+    /// Only keys with this cause, or whose cause has this first word: timeout, disconnect, exception, status or silence
+    #[arg(long, value_name = "CAUSE", value_parser = NonEmptyStringValueParser::new())]
+    cause: Option<String>,
+
+    /// Only keys whose request began at this time or later, such as 2h or 2027-01-05T14:02:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse::since)]
+    since: Option<u64>,
+
+    /// Only keys whose request began before this time
+    #[arg(long, value_name = "TIME", value_parser = parse::since)]
+    until: Option<u64>,
+}
+
+impl FilterArgs {
+    pub(super) fn into_request(self) -> Result<v1::ListKeysRequest, CommandError> {
+        if self.until.is_some_and(|until| until <= self.since.unwrap_or_default()) {
+            return Err(CommandError::usage(anyhow::anyhow!("--until is not after --since, so no key can match")));
+        }
+        Ok(v1::ListKeysRequest {
+            tenant: self.tenant,
+            endpoint: self.endpoint.unwrap_or_default(),
+            cause: self.cause.unwrap_or_default(),
+            since_unix_ms: self.since.unwrap_or_default(),
+            until_unix_ms: self.until.unwrap_or_default(),
+            ..v1::ListKeysRequest::default()
+        })
+    }
+}
+
 /// Reads pages until the list or the limit ends, and prints the keys.
 pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Result<Exit, CommandError> {
-    let wanted = list.state.unwrap_or_default();
-    if wanted == "held" {
-        output::emit_stderr(
-            "note: --state held means --state in_progress. For keys that are held for an operator, write --state \
-             outcome_unknown",
-        );
-    }
-    let wanted = wanted.replace("in_progress", "held");
-    let state = v1::KeyState::from_str_name(&format!("KEY_STATE_{}", wanted.to_uppercase())).unwrap_or_default();
-    let mut request = v1::ListKeysRequest {
-        tenant: list.tenant,
-        state: state.into(),
-        unfinished: wanted == "unfinished",
-        endpoint: list.endpoint.unwrap_or_default(),
-        ..v1::ListKeysRequest::default()
-    };
+    let mut request = in_listed_state(list.filter.into_request()?, &list.state.unwrap_or_default());
     let (mut keys, mut left) = (Vec::new(), list.limit);
     let is_complete = loop {
         request.limit = Some(left.min(*limits::LIST_KEYS.end()));
@@ -67,11 +89,12 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
     };
     let rows = keys.iter().map(|key| {
         let (state, fencing) = (record_format::state_text(key.state), record_format::fencing(key.fencing.as_ref()));
-        [key.key.clone(), state.to_owned(), fencing, output::rfc3339(key.changed_at_unix_ms), key.endpoint.clone()]
+        let (changed, cause) = (output::rfc3339(key.changed_at_unix_ms), key.cause.clone());
+        [key.key.clone(), state.to_owned(), fencing, changed, key.endpoint.clone(), cause]
     });
     let mut text = match keys.is_empty() {
         true => "there is no such key\n".to_owned(),
-        false => output::columns(["key", "state", "fencing", "changed", "endpoint"], rows),
+        false => output::columns(["key", "state", "fencing", "changed", "endpoint", "cause"], rows),
     };
     if !is_complete {
         text.push_str("there may be more: raise --limit\n");
@@ -84,6 +107,8 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
             "fencing": record_format::fencing_document(key.fencing.as_ref()),
             "attempt": key.attempt,
             "changed_at_unix_ms": key.changed_at_unix_ms,
+            "began_at_unix_ms": key.began_at_unix_ms,
+            "cause": (!key.cause.is_empty()).then_some(&key.cause),
         })
     };
     output.print(&text, &json!({ "keys": keys.iter().map(document).collect::<Vec<_>>(), "complete": is_complete }))

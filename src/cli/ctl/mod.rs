@@ -19,6 +19,7 @@ pub(in crate::cli) mod record_format;
 mod regions;
 mod registration;
 mod resolve;
+mod resolve_all;
 mod status;
 mod streams;
 mod tenant;
@@ -86,8 +87,8 @@ enum CtlCommand {
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
     /// Show the health of the cluster as a node sees it, and its partitions; exits with 1 if new keys are refused there, different root keys prevent encryption, or it has a stopped partition, a clock jump, a full disk, forgotten log entries or an expired certificate
-    Status,
-    /// Show or list keys, or resolve one whose outcome is unknown
+    Status(status::Status),
+    /// Show or list keys, or resolve those whose outcome is unknown
     #[command(subcommand)]
     Key(KeySubcommand),
     /// Erase stored responses, and manage their encryption
@@ -145,6 +146,8 @@ enum KeySubcommand {
     List(key_list::List),
     /// Record the outcome of a key whose outcome is unknown: it was executed, with this response, or it was not
     Resolve(resolve::Resolve),
+    /// Record one outcome for all held keys that match an endpoint, a time span and a cause
+    ResolveAll(resolve_all::ResolveAll),
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -182,7 +185,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
     let timeout = if is_long { CHANGE_TIMEOUT } else { RESPONSE_TIMEOUT };
     let output = common.output;
     with_node(common, timeout, async move |node| match question {
-        NodeCommand::Status => status::run(&node, output).await,
+        NodeCommand::Status(flags) => status::run(&node, output, flags).await,
         NodeCommand::Members(members) => members::run(&node, output, members).await,
         NodeCommand::Transfer(transfer) => groups::transfer(&node, output, transfer).await,
         NodeCommand::Snapshot(snapshot) => groups::snapshot(&node, output, snapshot).await,
@@ -190,6 +193,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Key(KeySubcommand::History(name)) => key::history(&node, output, name).await,
         NodeCommand::Key(KeySubcommand::List(list)) => key_list::run(&node, output, list).await,
         NodeCommand::Key(KeySubcommand::Resolve(resolve)) => resolve::run(&node, output, resolve).await,
+        NodeCommand::Key(KeySubcommand::ResolveAll(flags)) => resolve_all::run(&node, output, flags).await,
         NodeCommand::Data(command) => data::run(&node, output, command).await,
         NodeCommand::RotateClusterKey(rotate) => cluster::rotate(&node, output, rotate).await,
         NodeCommand::Token(token) => token::run(&node, output, token).await,

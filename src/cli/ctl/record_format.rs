@@ -49,10 +49,12 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
         ("lease", exact_duration(record.lease_ms.into())),
         ("retention", exact_duration(record.retention_ms)),
     ]);
+    let story = [("path", &record.path), ("correlation", &record.correlation_id), ("cause", &record.cause)];
+    rows.extend(story.into_iter().filter(|(_, text)| !text.is_empty()).map(|(name, text)| (name, one_line(text))));
     if let Some(checkpoint) = &record.checkpoint {
         rows.push(("checkpoint", format!("{} ({} bytes)", checkpoint.name, checkpoint.data.len())));
     }
-    let granted_at = last_event_unix_ms(record, &["granted", "claimed"]).unwrap_or_default();
+    let granted_at = last_event_unix_ms(record, &["granted", "claimed"]).unwrap_or(record.began_at_unix_ms);
     let lease_end = lease_end_unix_ms(record).unwrap_or_default();
     for (name, at_unix_ms) in [
         ("granted", granted_at),
@@ -163,6 +165,11 @@ fn record_document(record: &v1::Record) -> Value {
         "envelope": record.envelope.as_ref().map(envelope_document),
         "completed_at_unix_ms": (record.completed_at_unix_ms > 0).then_some(record.completed_at_unix_ms),
         "expires_at_unix_ms": (record.expires_at_unix_ms > 0).then_some(record.expires_at_unix_ms),
+        "began_at_unix_ms": (record.began_at_unix_ms > 0).then_some(record.began_at_unix_ms),
+        "cause": (!record.cause.is_empty()).then_some(&record.cause),
+        "path": (!record.path.is_empty()).then_some(&record.path),
+        "correlation_id": (!record.correlation_id.is_empty()).then_some(&record.correlation_id),
+        "revision": record.revision,
         "history": history_document(record),
         "history_dropped": record.history_dropped,
     })

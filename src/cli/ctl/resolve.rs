@@ -15,9 +15,11 @@ use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::cli::parse;
 
+const NOT_CORRECTED: &str = "and has just changed, or another attempt has reported a response or may still be running: \
+    see `holdfast ctl key history`";
+
 /// Flags of `holdfast ctl key resolve`.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("verdict").required(true))]
 #[command(after_help = "\
 Examples:
   holdfast ctl key resolve demo order-1 --not-executed \\
@@ -25,14 +27,34 @@ Examples:
   holdfast ctl key resolve demo order-1 --executed-status 201 \\
       --body-file answer.json --header content-type:application/json \\
       --actor ada --reason 'the bank has charge ch_7, ticket 812'
+  holdfast ctl key resolve demo order-1 --correct --not-executed \\
+      --actor ada --reason 'ch_7 belongs to another order, ticket 812'
 
 The command exits with 1 and changes nothing if the key was granted again in the meantime. A key in doubt can only be resolved as executed.")]
 pub(super) struct Resolve {
     #[command(flatten)]
     name: KeyArgs,
 
+    #[command(flatten)]
+    verdict: VerdictArgs,
+
+    /// Replace an earlier verdict, or a stored failure such as a 500. A success that the service has stored is never
+    /// replaced
+    #[arg(long)]
+    correct: bool,
+
+    /// Latest fencing token of the key, as printed by `key show`. Without it, the command looks it up and prints it
+    /// first
+    #[arg(long, value_name = "EPOCH.SEQUENCE", value_parser = parse::fencing)]
+    fencing: Option<v1::FencingToken>,
+}
+
+/// The flags of a verdict.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("verdict").required(true))]
+pub(super) struct VerdictArgs {
     /// The request was executed: from now on every retry gets a response with this HTTP status
-    #[arg(long, value_name = "STATUS", group = "verdict", value_parser = clap::value_parser!(u16).range(100..=599))]
+    #[arg(long, value_name = "STATUS", group = "verdict", value_parser = clap::value_parser!(u16).range(200..=599))]
     executed_status: Option<u16>,
 
     /// The request was not executed: the next attempt is granted
@@ -54,31 +76,29 @@ pub(super) struct Resolve {
     /// Reason, recorded in the key's history
     #[arg(long, value_name = "TEXT")]
     reason: String,
+}
 
-    /// Latest fencing token of the key, as printed by `key show`. Without it, the command looks it up and prints it
-    /// first
-    #[arg(long, value_name = "EPOCH.SEQUENCE", value_parser = parse::fencing)]
-    fencing: Option<v1::FencingToken>,
+impl VerdictArgs {
+    /// The request without its key.
+    pub(super) fn into_request(self) -> Result<v1::ResolveRequest, CommandError> {
+        let verdict = Some(verdict(&self)?);
+        Ok(v1::ResolveRequest { verdict, actor: self.who.required()?, reason: self.reason, ..Default::default() })
+    }
 }
 
 /// Sends the verdict.
 pub(super) async fn run(node: &NodeConnection, output: Output, resolve: Resolve) -> Result<Exit, CommandError> {
-    let verdict = verdict(&resolve)?;
-    let actor = resolve.who.required()?;
-    let fencing = match resolve.fencing {
-        Some(given) => given,
-        None => last_fencing(node, &resolve.name).await?,
+    let (name, frees) = (&resolve.name, resolve.verdict.not_executed);
+    let request = resolve.verdict.into_request()?;
+    let (fencing, corrects) = match resolve.fencing {
+        given if resolve.correct => correctable(node, name, given).await?,
+        Some(given) => (given, None),
+        None => (last_fencing(node, name).await?, None),
     };
-    let request = v1::ResolveRequest {
-        tenant: resolve.name.tenant.clone(),
-        key: resolve.name.stored_key(),
-        fencing: Some(fencing),
-        verdict: Some(verdict),
-        actor,
-        reason: resolve.reason,
-    };
+    let (tenant, key) = (name.tenant.clone(), name.stored_key());
+    let request = v1::ResolveRequest { tenant, key, fencing: Some(fencing), corrects, ..request };
     let answer = node.response(node.reservations().resolve(request).await);
-    if resolve.not_executed
+    if frees
         && answer.as_ref().is_err_and(|error| error.exit == Exit::Unavailable)
         && let Some(explanation) = doubt::explain(node, &resolve.name).await
     {
@@ -88,8 +108,11 @@ pub(super) async fn run(node: &NodeConnection, output: Output, resolve: Resolve)
     if output == Output::Text
         && let Some(v1::resolve_response::Outcome::StaleToken(stale)) = outcome
     {
-        let (state, why) =
-            (record_format::state_text(stale.state), why_refused(node, &resolve.name, stale.state()).await);
+        let why = match resolve.correct {
+            true => NOT_CORRECTED.to_owned(),
+            false => why_refused(node, name, stale.state()).await,
+        };
+        let state = record_format::state_text(stale.state);
         return Err(anyhow!("nothing was changed: the key is {state}, {why}").into());
     }
     report(output, &resolve.name, fencing, outcome)
@@ -110,7 +133,18 @@ async fn why_refused(node: &NodeConnection, name: &KeyArgs, state: v1::KeyState)
             )
         }
         v1::KeyState::Completed | v1::KeyState::Released => {
-            "so its outcome is known: see `holdfast ctl key show`".to_owned()
+            let record = key::lookup(node, name).await.ok().and_then(|found| found.record);
+            let verdict = record.iter().flat_map(|record| &record.history).rfind(|event| event.kind == "resolved");
+            match (record.as_ref().and_then(|record| record.revision), verdict) {
+                (Some(_), Some(verdict)) if record.as_ref().is_some_and(|record| record.fencing == verdict.fencing) => {
+                    format!(
+                        "by the verdict of {}. Add --correct to replace it",
+                        record_format::one_line(&verdict.detail)
+                    )
+                }
+                (Some(_), _) => "with a stored failure or a verdict. Add --correct to replace it".to_owned(),
+                (None, _) => "so its outcome is known: see `holdfast ctl key show`".to_owned(),
+            }
         }
         v1::KeyState::Lapsed | v1::KeyState::OutcomeUnknown => {
             "but its latest attempt has another fencing token: see `holdfast ctl key history`".to_owned()
@@ -119,7 +153,7 @@ async fn why_refused(node: &NodeConnection, name: &KeyArgs, state: v1::KeyState)
     }
 }
 
-fn verdict(resolve: &Resolve) -> Result<v1::resolve_request::Verdict, CommandError> {
+fn verdict(resolve: &VerdictArgs) -> Result<v1::resolve_request::Verdict, CommandError> {
     match resolve.executed_status {
         // clap requires one flag of the group, so here it is `--not-executed`.
         None => Ok(v1::resolve_request::Verdict::NotExecuted(v1::NotExecuted {})),
@@ -127,7 +161,7 @@ fn verdict(resolve: &Resolve) -> Result<v1::resolve_request::Verdict, CommandErr
     }
 }
 
-fn envelope(resolve: &Resolve, status: u16) -> Result<v1::Envelope, CommandError> {
+fn envelope(resolve: &VerdictArgs, status: u16) -> Result<v1::Envelope, CommandError> {
     let body = resolve.body_file.as_deref().map_or_else(|| Ok(Vec::new()), body)?;
     let mut headers = resolve.header.clone();
     if !body.is_empty() && !headers.iter().any(|header| header.name.eq_ignore_ascii_case("content-type")) {
@@ -158,6 +192,24 @@ fn body(path: &Path) -> Result<Vec<u8>, CommandError> {
         )));
     }
     Ok(bytes)
+}
+
+/// Looks up the grant and the revision of an outcome that may be corrected. `given` is the token that the operator expects.
+async fn correctable(
+    node: &NodeConnection,
+    name: &KeyArgs,
+    given: Option<v1::FencingToken>,
+) -> Result<(v1::FencingToken, Option<u32>), CommandError> {
+    let found = key::lookup(node, name).await?;
+    let record = key::require_record(name, &found)?;
+    let why = match record.state() {
+        _ if record.revision.is_some() => return Ok((given.or(record.fencing).unwrap_or_default(), record.revision)),
+        v1::KeyState::Completed => "its service has stored this response itself, so it is never replaced",
+        v1::KeyState::Lapsed | v1::KeyState::OutcomeUnknown => "it has no verdict yet: leave out --correct",
+        v1::KeyState::Held => "an attempt is running: see `holdfast ctl key history`",
+        v1::KeyState::Released | v1::KeyState::Absent | v1::KeyState::Unspecified => "this region has no verdict on it",
+    };
+    Err(anyhow!("nothing was changed: the key is {}, and {why}", record_format::state_text(record.state)).into())
 }
 
 /// Looks up the key, and prints on stderr which attempt the verdict is about.

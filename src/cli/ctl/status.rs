@@ -8,28 +8,32 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::serving::api::{
-    CAPPED_POLICIES_HEADER, HELD_KEYS_HEADER, MAX_ABSENCE_HEADER, MAX_BODY_HEADER, UNUSED_POLICIES_HEADER,
-};
+use crate::serving::api::{CAPPED_POLICIES_HEADER, MAX_ABSENCE_HEADER, MAX_BODY_HEADER, UNUSED_POLICIES_HEADER};
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";
 
+/// Flags of `holdfast ctl status`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Status {
+    /// Also exit with 1 if any finding is urgent, such as a held key or a node that is down
+    #[arg(long)]
+    fail_if_urgent: bool,
+}
+
 /// Prints the status of the node. Exits with 1 unless it judges itself as well.
-pub(super) async fn run(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
+pub(super) async fn run(node: &NodeConnection, output: Output, flags: Status) -> Result<Exit, CommandError> {
     let response = node.admin().status(v1::StatusRequest {}).await;
     let header = |name: &str| response.as_ref().ok()?.metadata().get(name)?.to_str().ok();
     let max_absence_s = header(MAX_ABSENCE_HEADER).and_then(|seconds| seconds.parse().ok());
     let mut notes = header(UNUSED_POLICIES_HEADER).map(unused_policies_note).unwrap_or_default();
-    if header(HELD_KEYS_HEADER).is_some() {
-        notes += "\nnote: Held keys were not counted. See `holdfast ctl key list TENANT --state outcome_unknown`\n";
-    }
     if let Some((policies, limit)) = header(CAPPED_POLICIES_HEADER).zip(header(MAX_BODY_HEADER)) {
         notes += &format!("\nnote: {}\n", capped_policies_text(policies, limit));
     }
     let status = node.response(response)?;
     output.print(&(text(&status, max_absence_s) + &notes), &document(&status, max_absence_s))?;
-    Ok(if is_healthy(&status) { Exit::Ok } else { Exit::Failed })
+    let is_urgent = status.health.iter().flat_map(|health| &health.findings).any(|finding| finding.urgent);
+    Ok(if is_healthy(&status) && !(flags.fail_if_urgent && is_urgent) { Exit::Ok } else { Exit::Failed })
 }
 
 fn is_healthy(status: &v1::StatusResponse) -> bool {
@@ -78,7 +82,7 @@ fn text(status: &v1::StatusResponse, max_absence_s: Option<u64>) -> String {
             group.applied_index.to_string(),
             group.snapshot_index.to_string(),
             group.purged_index.to_string(),
-            group.held_keys.to_string(),
+            group.keys_in_progress.to_string(),
             output::rfc3339(group.log_time_unix_ms),
         ]
     });
@@ -151,7 +155,7 @@ fn group_document(group: &v1::GroupStatus) -> serde_json::Value {
         "purged_index": group.purged_index,
         "log_time_unix_ms": group.log_time_unix_ms,
         "clock_held": group.clock_held,
-        "held_keys": group.held_keys,
+        "keys_in_progress": group.keys_in_progress,
     })
 }
 

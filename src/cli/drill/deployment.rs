@@ -254,6 +254,7 @@ impl Deployment {
             verdict: Some(v1::resolve_request::Verdict::Executed(receipt.clone())),
             actor: signature.actor.clone(),
             reason: signature.reason.clone(),
+            corrects: None,
         };
         node.response(node.reservations().resolve(request).await)?;
         Ok(())

@@ -2,14 +2,16 @@
 //!
 //! Nothing is kept between runs. Each looks up every key again, and finds the lines that are done.
 
+use std::cell::RefCell;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use holdfast_client::proto::v1;
 
 use super::lines;
+use super::pacer::Pacer;
 use super::sorter::{Sorted, Sorter};
 use super::store::Store;
 use crate::base::{clock, limits};
@@ -73,34 +75,41 @@ impl Plan {
         Ok(Self { binding, progress, changes: changes.finish()?, releases, is_confirmed: confirmed.is_some() })
     }
 
-    /// Carries out lines until none is left, or the limit of changes is reached.
+    /// Carries out all lines. After a failure no further one is begun, but those that have begun end, so that the report has
+    /// every change.
     pub(super) async fn apply(&mut self, store: &Store, signature: &v1::Signature) -> Result<(), CommandError> {
-        loop {
-            let room =
-                limits::MAX_RECONCILED_CHANGES.saturating_sub(self.progress.changed).min(limits::RECONCILE_CALLS);
-            let batch =
-                std::iter::from_fn(|| self.changes.pop().transpose()).take(room).collect::<Result<Vec<_>, _>>()?;
-            if batch.is_empty() {
-                return Ok(());
+        let (failure, total) = (RefCell::new(None), self.progress.waiting);
+        let rules = Rules { binding: &self.binding, releases: self.releases, is_confirmed: self.is_confirmed };
+        let lines = std::iter::from_fn(|| failure.borrow().is_none().then(|| self.changes.pop().transpose()).flatten());
+        let results = stream::iter(lines).map(async |entry| {
+            let (_, (number, line)) = entry?;
+            Ok((number, rules.carry_out(store, &line, signature).await, line))
+        });
+        let each = |(number, result, line): (u64, Result<Applied, CommandError>, Line)| {
+            match result.map(|applied| self.progress.add(number, &line, applied)) {
+                Ok(Some(reason)) => output::emit_stderr(&format!("line {number}: {} is skipped: {reason}", line.key)),
+                Ok(None) => {}
+                Err(error) => drop(failure.borrow_mut().get_or_insert(error)),
             }
-            // All lines of a batch end before a failure is returned, so that the report has every change.
-            let results = join_all(batch.iter().map(|(_, (_, line))| self.carry_out(store, line, signature))).await;
-            let mut failure = None;
-            for ((key, (number, line)), result) in batch.iter().zip(results) {
-                match result.map(|applied| self.progress.add(*number, line, applied)) {
-                    Ok(Some(reason)) => output::emit_stderr(&format!("line {number}: {key} is skipped: {reason}")),
-                    Ok(None) => {}
-                    Err(error) => failure = failure.or(Some(error)),
-                }
-            }
-            failure.map_or(Ok(()), Err)?;
-        }
+            Ok(())
+        };
+        Pacer::new().drain("applying", total, results.buffered(limits::SEAL_CALLS), each).await?;
+        failure.take().map_or(Ok(()), Err)
     }
+}
 
+/// What the lines of a plan are checked against.
+struct Rules<'a> {
+    binding: &'a Binding,
+    releases: u64,
+    is_confirmed: bool,
+}
+
+impl Rules<'_> {
     async fn carry_out(&self, store: &Store, line: &Line, signature: &v1::Signature) -> Result<Applied, CommandError> {
         let until = clock::monotonic().plus(RESPONSE_TIMEOUT);
         while clock::monotonic() < until {
-            match step::next(line, &store.look_up(&line.key).await?, &self.binding) {
+            match step::next(line, &store.look_up(&line.key).await?, self.binding) {
                 Step::Done => return Ok(Applied::AlreadyDone),
                 Step::Skip(reason) => return Ok(Applied::Skipped(reason)),
                 Step::Wait => tokio::time::sleep(POLL_INTERVAL).await,

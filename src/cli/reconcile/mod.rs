@@ -169,7 +169,7 @@ pub(crate) struct Reconcile {
     #[arg(requires = "time_column", conflicts_with_all = ["apply", "from"])]
     time_offset: Option<FixedOffset>,
 
-    /// Plan whose lines `complete` and `release` are carried out, at most 1,000 in a run
+    /// Plan whose lines `complete` and `release` are carried out
     #[arg(long, value_name = "PLAN", requires = "reason", help_heading = APPLY)]
     #[arg(conflicts_with_all = ["tenant", "endpoint", "from", "to", "effects", "key_column", "effect_column", "margin", "plan"])]
     apply: Option<PathBuf>,

@@ -217,7 +217,7 @@ impl Sealer<'_> {
     async fn sign(&self, marker: &str) -> Result<(), Setback> {
         match seal_calls::look_up(self.store, marker).await?.found {
             Found::Record(record) if record.state == RecordState::Completed => return Ok(()),
-            Found::Record(record) if record.state == RecordState::Held => {}
+            Found::Record(record) if record.state == RecordState::InProgress => {}
             Found::Record(record) if !record.state.is_free() => {
                 let response = Response { status: 204, body: String::new() };
                 return seal_calls::resolve(self.store, marker, record.grant, &response, self.signature).await;

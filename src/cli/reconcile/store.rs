@@ -139,7 +139,7 @@ impl Store {
         let state = match record.state() {
             v1::KeyState::Absent => return Found::Nothing,
             v1::KeyState::Unspecified => return Found::Unanswered("its state is new to this program".to_owned()),
-            v1::KeyState::Held => RecordState::Held,
+            v1::KeyState::Held => RecordState::InProgress,
             v1::KeyState::Lapsed => RecordState::Lapsed,
             v1::KeyState::OutcomeUnknown => RecordState::OutcomeUnknown,
             v1::KeyState::Released => RecordState::Released,
@@ -245,6 +245,7 @@ impl Store {
             verdict: Some(response.map(envelope).map_or(Verdict::NotExecuted(v1::NotExecuted {}), Verdict::Executed)),
             actor: signature.actor.clone(),
             reason: signature.reason.clone(),
+            corrects: None,
         }
     }
 

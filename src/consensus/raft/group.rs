@@ -36,6 +36,7 @@ use crate::rules::cluster_config::usage::PartitionUsage;
 use crate::rules::multi_region::regional_epoch::RegionalHomeState;
 use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::multi_region::vote_table::VoteTable;
+use crate::rules::reservation::held::HeldEndpoint;
 use crate::rules::reservation::{KeyCommand, KeyReply, Record};
 use crate::storage::codec::batch::LogOperation;
 use crate::storage::codec::pb;
@@ -418,6 +419,11 @@ impl Group {
     /// Reads the applied usage of keys.
     pub fn usages<T>(&self, read: impl FnOnce(&PartitionUsage) -> T) -> T {
         self.applied.usages(read)
+    }
+
+    /// The held keys of each endpoint.
+    pub(crate) fn held_endpoints(&self) -> Vec<HeldEndpoint> {
+        self.applied.held_endpoints()
     }
 
     /// Reads the applied votes of a regional group.

@@ -79,15 +79,8 @@ impl StateMachine {
                 return Ok(self.broken(invariant));
             }
         }
-        if let (CommandKind::Resolve { verdict, actor, reason, .. }, KeyReply::Resolved(_)) =
-            (&command.kind, &decision.reply)
-        {
-            let signature = Signature { actor: actor.clone(), reason: reason.clone() };
-            let detail = match verdict {
-                KeyVerdict::Executed(_) => "executed",
-                KeyVerdict::NotExecuted => "not executed",
-            };
-            self.audit(Some(&signature), AuditAction::ResolveKey, format!("key {key}"), detail.to_owned());
+        if let (KeyReply::Resolved(_), Some((signature, detail))) = (&decision.reply, audited_verdict(&command.kind)) {
+            self.audit(Some(&signature), AuditAction::ResolveKey, format!("key {key}"), detail);
         }
         Ok(OperationReply::Key(decision.reply))
     }
@@ -123,7 +116,7 @@ impl StateMachine {
     fn put_record(&mut self, key: &RecordKey, before: Option<&SizedRecord>, next: Record) {
         let size = self.unwritten.batch.put_record(key, before.map(|(record, _)| record), &next);
         let state = next.state();
-        if state != RecordState::Held && before.is_none_or(|(record, _)| record.state() != state) {
+        if state != RecordState::InProgress && before.is_none_or(|(record, _)| record.state() != state) {
             self.reader.feed().push((self.unwritten.entry_index, self.state.log_time), key, &next);
         }
         let change = ChangedKey { key: key.clone(), active_grant: next.active_grant() };
@@ -132,4 +125,20 @@ impl StateMachine {
         self.unwritten.usage.replace(&key.tenant, before, &next);
         self.record_cache.put(key, next);
     }
+}
+
+/// The signature and the detail of the audit entry, if the command is an operator's verdict.
+fn audited_verdict(kind: &CommandKind) -> Option<(Signature, String)> {
+    let (prefix, verdict, actor, reason) = if let CommandKind::Resolve { verdict, actor, reason, .. } = kind {
+        ("", verdict, actor, reason)
+    } else if let CommandKind::Correct(correction) = kind {
+        ("corrected: ", &correction.verdict, &correction.actor, &correction.reason)
+    } else {
+        return None;
+    };
+    let verdict = match verdict {
+        KeyVerdict::Executed(_) => "executed",
+        KeyVerdict::NotExecuted => "not executed",
+    };
+    Some((Signature { actor: actor.clone(), reason: reason.clone() }, format!("{prefix}{verdict}")))
 }

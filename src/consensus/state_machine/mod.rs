@@ -266,6 +266,7 @@ impl StateMachine {
             std::mem::take(&mut self.unwritten);
         batch.put_state(|bytes| self.state.encode_to(bytes));
         self.reader.change_usages(|totals| usage.add_to(totals, &mut batch));
+        self.reader.change_held(batch.take_held());
         (self.hooks.before)(&changes);
         self.store.write_without_stall(batch)?;
         if has_config_rows {

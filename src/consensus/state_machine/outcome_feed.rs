@@ -162,6 +162,9 @@ impl OutcomeFeed {
                     changed_at: event.at,
                     checkpoint_name: None,
                     expires_at: None,
+                    began_at: LogTime::default(),
+                    cause: None,
+                    revision: None,
                 });
             }
         }

@@ -90,7 +90,7 @@ mod tests {
             fingerprint: Fingerprint { version: 0, selection: 0, digest: [1].into(), owner: None },
             nonce: None,
             flagged: false,
-            phase: Phase::Held { lease_ms: 1_000, lease_revision: 0 },
+            phase: Phase::InProgress { lease_ms: 1_000, lease_revision: 0 },
         };
         Record::with_attempts(EndpointName::parse("charges").unwrap(), terms, vec![attempt])
     }

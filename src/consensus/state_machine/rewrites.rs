@@ -1,10 +1,11 @@
-//! Replaces stored envelopes and checkpoints by their encrypted or erased form.
+//! Replaces stored envelopes, checkpoints and requests by their encrypted or erased form.
 
 use crate::base::ids::Digest;
 use crate::consensus::state_machine::StateMachine;
 use crate::rules::multi_region::RowWrite;
 use crate::rules::multi_region::storage::RowReader as _;
 use crate::rules::reservation::record::Checkpoint;
+use crate::rules::reservation::story::{RequestDetails, Story};
 use crate::storage::codec::payload::{KeyRewrite, Replacement, Slot};
 use crate::storage::store::StoreError;
 
@@ -22,22 +23,36 @@ impl StateMachine {
                 added_bytes += protected.len() as u64;
             }
         }
-        let replaced = |old: &Checkpoint| {
-            let new = replacements.iter().find(|one| one.slot == Slot::Checkpoint)?;
-            (Digest::of(&old.data) == new.replaces).then(|| old.with_protected(&new.protected))
+        let replacement = |slot, old: &[u8]| {
+            replacements
+                .iter()
+                .find(|one| one.slot == slot && one.replaces == Digest::of(old))
+                .map(|one| &one.protected)
+        };
+        let replace = |checkpoint: Option<&mut Checkpoint>, story: Option<&mut Story>| {
+            if let Some(old) = checkpoint
+                && let Some(new) = replacement(Slot::Checkpoint, &old.data)
+            {
+                *old = old.with_protected(new);
+            }
+            if let Some(story) = story
+                && let Some(new) = replacement(Slot::Request, &story.request.data)
+            {
+                story.request = RequestDetails { data: new.as_ref().into(), is_protected: true };
+            }
         };
         if self.store.id().is_global() {
             let rows = self.store.global();
-            if let Some(mut merged) = rows.record(key)?
-                && let Some(update) = &mut merged.checkpoint_update
-                && let Some(new) = update.checkpoint.as_ref().and_then(replaced)
-            {
-                update.checkpoint = Some(new);
+            let Some(before) = rows.record(key)? else { return Ok(()) };
+            let mut merged = before.clone();
+            let checkpoint = merged.checkpoint_update.as_mut().and_then(|update| update.checkpoint.as_mut());
+            replace(checkpoint, merged.story.as_deref_mut());
+            if merged != before {
                 self.unwritten.batch.put_global(&rows, &RowWrite::Record(key.clone(), Some(Box::new(merged))))?;
             }
         } else if let Some(before) = self.store.sized_record(key)? {
             let mut next = before.0.clone();
-            next.checkpoint = next.checkpoint.map(|old| replaced(&old).unwrap_or(old));
+            replace(next.checkpoint.as_mut(), next.story.as_deref_mut());
             next.envelope_bytes = next.envelope_bytes.saturating_sub(removed_bytes).saturating_add(added_bytes);
             let size = self.unwritten.batch.put_record(key, Some(&before.0), &next);
             self.unwritten.usage.replace(&key.tenant, Some(&before), &(next, size));

@@ -12,6 +12,7 @@ use crate::consensus::state_machine::outcome_feed::OutcomeFeed;
 use crate::rules::cluster_config::usage::{PartitionUsage, Usage};
 use crate::rules::multi_region::vote_table::VoteTable;
 use crate::rules::reservation::command::KeyFacts;
+use crate::rules::reservation::held::{HeldChange, HeldEndpoint, HeldKeys};
 use crate::rules::reservation::{KeyCommand, KeyContext, KeyReply, Record, decide};
 use crate::storage::store::{GroupBatch, GroupStore, StoreError};
 
@@ -20,6 +21,7 @@ pub struct StateReader {
     store: GroupStore,
     state: RwLock<Arc<GroupState>>,
     usages: RwLock<PartitionUsage>,
+    held: RwLock<HeldKeys>,
     /// Changes as entries are applied, so it may be ahead of the written state.
     votes: RwLock<VoteTable>,
     /// The expiry time from which the next sweep continues, in milliseconds since the Unix epoch. Sweeps since the
@@ -37,7 +39,8 @@ impl StateReader {
     pub(crate) fn open(store: GroupStore) -> Result<Self, StoreError> {
         let feed = OutcomeFeed::new(limits::OUTCOME_FEED_BYTES / usize::from(store.partition_count().get().get()));
         let (state, usages, sweep_position) = (RwLock::default(), RwLock::default(), AtomicU64::default());
-        let reader = Self { store, state, usages, votes: RwLock::default(), sweep_position, feed };
+        let reader =
+            Self { store, state, usages, held: RwLock::default(), votes: RwLock::default(), sweep_position, feed };
         reader.publish(reader.load()?);
         Ok(reader)
     }
@@ -75,6 +78,7 @@ impl StateReader {
             self.store.write(batch)?;
         }
         self.change_usages(|known| *known = usages);
+        *self.held.write().unwrap_or_else(PoisonError::into_inner) = self.store.count_held()?;
         let votes = VoteTable::new(self.store.votes()?, state.vote_floor);
         self.change_votes(|known| *known = votes);
         self.feed.restart(state.position());
@@ -111,6 +115,18 @@ impl StateReader {
     /// Changes the usage of keys.
     pub(super) fn change_usages(&self, change: impl FnOnce(&mut PartitionUsage)) {
         change(&mut self.usages.write().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// The held keys of each endpoint.
+    pub(crate) fn held_endpoints(&self) -> Vec<HeldEndpoint> {
+        self.held.read().unwrap_or_else(PoisonError::into_inner).endpoints().collect()
+    }
+
+    pub(super) fn change_held(&self, changes: Vec<HeldChange>) {
+        if !changes.is_empty() {
+            let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
+            changes.into_iter().for_each(|change| held.apply(change));
+        }
     }
 
     /// Reads the region's votes.

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::base::ids::TenantId;
 use crate::base::telemetry::metrics::catalog as t;
+use crate::base::telemetry::metrics::label_sets::OTHER;
 use crate::base::telemetry::metrics::{self, Page};
 use crate::base::{clock, limits};
 use crate::consensus::raft::{Gauges, Group, Leadership, LogProgress, Membership, NodeId};
@@ -57,6 +58,7 @@ impl NodeGauges<'_> {
         self.write_peers(page, &groups);
         self.write_roles(page, &groups);
         self.write_tenants(page);
+        self.write_held(page);
         self.write_homes(page);
         self.region.reports().write_reviews(page);
         self.write_credentials(page);
@@ -115,6 +117,21 @@ impl NodeGauges<'_> {
         };
         limit(&t::TENANT_MAX_KEYS, &|limits| limits.max_keys);
         limit(&t::TENANT_MAX_BYTES, &|limits| limits.max_bytes);
+    }
+
+    /// Endpoints beyond the limit of label sets are added up, so that an alert still sees their keys.
+    fn write_held(self, page: &mut Page) {
+        let held = self.region.key_queries().held();
+        let (named, others) = held.split_at(held.len().min(limits::MAX_LABEL_SETS));
+        let rows = named.iter().map(|one| ([one.tenant.as_str(), one.endpoint.as_str()], one.keys, one.oldest));
+        let rest = others.first().map(|first| ([OTHER; 2], others.iter().map(|one| one.keys).sum(), first.oldest));
+        let (rows, now_ms) = (Vec::from_iter(rows.chain(rest)), clock::wall_unix_ms());
+        let mut samples = page.metric(&t::KEYS_HELD);
+        rows.iter().for_each(|([tenant, endpoint], keys, _)| samples.value(&[tenant, endpoint], keys));
+        let mut samples = page.metric(&t::OLDEST_HELD_KEY_AGE);
+        for ([tenant, endpoint], _, oldest) in &rows {
+            samples.value(&[tenant, endpoint], now_ms.saturating_sub(oldest.unix_ms()) / 1_000);
+        }
     }
 
     fn write_credentials(self, page: &mut Page) {
@@ -254,9 +271,7 @@ fn write_raft(page: &mut Page, groups: &[GroupValues<'_>]) {
 }
 
 fn write_store(page: &mut Page, groups: &[GroupValues<'_>]) {
-    for metric in [&t::KEYS_IN_PROGRESS, &t::HELD_KEYS] {
-        write_each(page, metric, groups, |group| group.partition.keys_in_progress());
-    }
+    write_each(page, &t::KEYS_IN_PROGRESS, groups, |group| group.partition.keys_in_progress());
     write_each(page, &t::PARTITION_SERVING, groups, |group| u8::from(group.partition.group.stop_reason().is_none()));
     write_each(page, &t::CLOCK_HELD, groups, |group| u8::from(group.partition.is_clock_held()));
     write_each(page, &t::LOG_TIME, groups, |group| {

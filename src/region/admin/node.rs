@@ -130,6 +130,6 @@ fn group_status(node_id: NodeId, partition: &Partition) -> GroupStatus {
         purged_index: progress.purged_index,
         log_time: state.log_time,
         clock_held: partition.is_clock_held(),
-        held_keys: u64::try_from(partition.keys_in_progress()).unwrap_or(u64::MAX),
+        keys_in_progress: u64::try_from(partition.keys_in_progress()).unwrap_or(u64::MAX),
     }
 }

@@ -106,8 +106,8 @@ pub struct GroupStatus {
     pub log_time: LogTime,
     /// Whether the clock is too far ahead of log time, and no operator has accepted that.
     pub clock_held: bool,
-    /// The number of keys in progress, not of held keys, whose outcome is unknown.
-    pub held_keys: u64,
+    /// The number of keys in progress.
+    pub keys_in_progress: u64,
 }
 
 #[cfg(test)]

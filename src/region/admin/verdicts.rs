@@ -5,9 +5,11 @@ use std::collections::VecDeque;
 
 use crate::base::ids::{IdempotencyKey, PartitionId, RecordKey, TenantId};
 use crate::base::limits;
+use crate::base::time::LogTime;
 use crate::region::Region;
 use crate::region::failure::{Failure, storage_failure};
 use crate::region::partition::Partition;
+use crate::reports::health::kinds::MAX_OF_A_KIND;
 use crate::rules::cluster_config::audit::{AuditAction, AuditEntry};
 use crate::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
 use crate::rules::multi_region::verdicts::{self, Evidence};
@@ -15,6 +17,10 @@ use crate::rules::reservation::Record;
 
 /// Keys of a partition that one step checks. Each costs two reads.
 const KEYS_PER_STEP: usize = 64;
+/// In the reason of an audit entry that reports another outcome than a verdict's.
+const CONTRADICTED: &str = "is contradicted";
+/// How long such a report is a finding, in milliseconds: until every shift has seen it.
+const SHOWN_MS: u64 = 24 * 3_600_000;
 
 /// The keys of one partition that have a verdict. The audit log names them, so nothing else is stored.
 #[derive(Debug, Default)]
@@ -34,6 +40,34 @@ pub struct Contradiction {
     reason: String,
 }
 
+/// The keys whose verdict was contradicted of late. The audit log of the cluster has them, so every node knows them.
+#[derive(Debug, Default)]
+pub(crate) struct ContradictedKeys {
+    /// The number of the first audit entry that was not read.
+    next_entry: u64,
+    /// The newest comes last.
+    keys: VecDeque<(LogTime, RecordKey)>,
+}
+
+impl ContradictedKeys {
+    /// Reads the new audit entries, and returns the newest keys. Blocks on the disk.
+    pub(crate) fn update(&mut self, region: &Region, now_unix_ms: u64) -> Vec<RecordKey> {
+        let store = region.config.client.group().store();
+        // An entry that cannot be read is tried again at the next call.
+        while let Some(page) = store.audit(self.next_entry, limits::MAX_AUDIT_PAGE).ok().filter(|page| !page.is_empty())
+        {
+            for entry in page {
+                self.next_entry = entry.sequence.saturating_add(1);
+                let is_report = entry.detail.is_empty() && entry.signature.reason.contains(CONTRADICTED);
+                self.keys.extend(key_of(&entry).filter(|_| is_report).map(|key| (entry.at, key)));
+            }
+            self.keys.drain(..self.keys.len().saturating_sub(MAX_OF_A_KIND));
+        }
+        self.keys.retain(|(at, _)| at.plus_ms(SHOWN_MS).unix_ms() > now_unix_ms);
+        self.keys.iter().map(|(_, key)| key.clone()).collect()
+    }
+}
+
 impl ResolvedKeys {
     /// Whether [`ResolvedKeys::step`] has anything to read.
     #[must_use]
@@ -51,7 +85,8 @@ impl ResolvedKeys {
         let partition = region.partitions.by_id(partition)?;
         for entry in partition.read(partition.group.store().audit(self.next_entry, limits::MAX_AUDIT_PAGE))? {
             self.next_entry = entry.sequence.saturating_add(1);
-            self.keys.extend(resolved_key(&entry));
+            // The report of a contradiction has no detail.
+            self.keys.extend(key_of(&entry).filter(|_| !entry.detail.is_empty()));
             if self.keys.len() as u64 > limits::MAX_AUDIT_ENTRIES {
                 self.keys.pop_front();
             }
@@ -98,9 +133,9 @@ impl Contradiction {
     }
 }
 
-/// The key of an entry that records a verdict. The report of a contradiction has no detail.
-fn resolved_key(entry: &AuditEntry) -> Option<RecordKey> {
-    let is_verdict = entry.action == AuditAction::ResolveKey && !entry.detail.is_empty();
+/// The key of an entry that records a verdict, or reports on one.
+fn key_of(entry: &AuditEntry) -> Option<RecordKey> {
+    let is_verdict = entry.action == AuditAction::ResolveKey;
     let (tenant, key) = entry.target.strip_prefix("key ").filter(|_| is_verdict)?.split_once('/')?;
     Some(RecordKey { tenant: TenantId::parse(tenant).ok()?, key: IdempotencyKey::parse(key).ok()? })
 }
@@ -127,7 +162,7 @@ fn check(partition: &Partition, key: &RecordKey, own: &Record) -> Result<Option<
         }
     };
     let reason = match &difference {
-        Some(difference) => format!("the verdict on grant {token} is contradicted: {difference}"),
+        Some(difference) => format!("the verdict on grant {token} {CONTRADICTED}: {difference}"),
         None => format!(
             "the verdict on grant {token} has the same status as the service's response, but other headers or another body"
         ),

@@ -72,7 +72,7 @@ impl Admission {
     pub(crate) fn check_room(&self, leader: &PartitionLeader, tenant: &TenantId) -> Result<(), Failure> {
         self.disk.check()?;
         if !leader.grant_leases.has_room(tenant, limits::MAX_KEYS_IN_PROGRESS / self.partitions.len()) {
-            metrics::count_overload(Overload::HeldKeys);
+            metrics::count_overload(Overload::KeysInProgress);
             return Err(Failure::Overloaded { retry_after: Duration::from_secs(1) });
         }
         Ok(())

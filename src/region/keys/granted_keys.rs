@@ -1,5 +1,6 @@
-//! The calls on a key that was granted: complete, release, extend, checkpoint, claim, resolve, lookup. Each finds the
-//! leader that serves the key, proposes its command, and converts the reply. `reserve` has the call that grants keys.
+//! The calls on a key that was granted: complete, release, extend, checkpoint, claim, lookup. Each finds the
+//! leader that serves the key, proposes its command, and converts the reply. `reserve` has the call that grants keys,
+//! `resolve` that of operators.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::base::limits;
 use crate::region::admission::disk_reads::Queueing;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
-    KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
+    KeyDetails, Located, LookupCall, ReleaseCall,
 };
 use crate::region::failure::{Cause, Failure, InvalidInput, RETRY, unexpected_reply};
 use crate::region::keys::KeyService;
@@ -27,7 +28,7 @@ use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::multi_region::steps::DeadEnd;
 use crate::rules::policy::Consistency;
 use crate::rules::reservation::KeyReply;
-use crate::rules::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
+use crate::rules::reservation::command::{ClaimScope, CommandKind, Complete};
 use crate::rules::reservation::record::{GrantTerms, Homing, RecordState};
 use crate::rules::reservation::reply::CompletionResult;
 use crate::rules::reservation::saga_stage::SagaStage;
@@ -82,6 +83,12 @@ impl KeyService {
             Box::pin(served.discard(key, &own)).await?;
         }
         Ok((served, claims))
+    }
+
+    /// Whether a command may have a part of a story. A replica of an older program would drop it, and so differ from the
+    /// others.
+    pub(super) fn has_stories(&self) -> bool {
+        self.config.cluster_config().version.has_stories()
     }
 
     /// Gives the signer the cluster keys that this node has applied.
@@ -142,7 +149,7 @@ impl KeyService {
     }
 
     /// Determines the consistency for a call that names only a key: its endpoint is that of the regional record.
-    fn resolve_key_consistency(&self, served: &mut LeaderCall<'_>, key: &RecordKey) -> Result<(), Failure> {
+    pub(super) fn resolve_key_consistency(&self, served: &mut LeaderCall<'_>, key: &RecordKey) -> Result<(), Failure> {
         let partition = served.partition;
         if partition.global_view.is_none() {
             return Ok(());
@@ -187,6 +194,7 @@ impl KeyService {
             envelope: digest,
             retention_ms: call.retention_ms,
             answered_elsewhere: replicated.is_some(),
+            failure: call.envelope.failure().filter(|_| self.has_stories()),
         };
         let proposed = clock::monotonic();
         let reply = served.propose(&call.key, CommandKind::Complete(Box::new(complete)), bytes).await?;
@@ -249,8 +257,8 @@ impl KeyService {
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn extend(&self, call: &ExtendCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
-        let lease_ms = call.lease_ms;
-        self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms }).await
+        let (lease_ms, cause) = (call.lease_ms, call.cause.clone().filter(|_| self.has_stories()));
+        self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms, cause }).await
     }
 
     /// Stores a checkpoint.
@@ -337,7 +345,7 @@ impl KeyService {
         let outcome = match served.propose(&call.key, kind, Bytes::new()).await? {
             // Another region may have voided this grant (R9), so no worker gets it again. It ends with its lease.
             KeyReply::Claimed(grant) if !served.may_repeat(grant.token) => {
-                ClaimOutcome::NotClaimable(RecordState::Held)
+                ClaimOutcome::NotClaimable(RecordState::InProgress)
             }
             KeyReply::Claimed(grant) => {
                 let times = CallTimes { received: call.received, led_at, until };
@@ -352,58 +360,6 @@ impl KeyService {
             KeyReply::Limited(limit) => ClaimOutcome::Limited(limit),
             reply => return Err(reply_error(&reply)),
         };
-        Ok(Located { outcome, location: served.location() })
-    }
-
-    /// Records an operator's verdict on a key whose outcome is unknown.
-    ///
-    /// # Errors
-    /// If there is no outcome. The failure says whether it is definite.
-    pub async fn resolve(&self, call: &ResolveCall, until: Monotonic) -> Result<Located<ResolveOutcome>, Failure> {
-        let mut served = self.lead_key_call(&call.key, until).await?;
-        let known = served.import_grants(&call.key).await?;
-        let frees = matches!(call.verdict, OperatorVerdict::NotExecuted);
-        if frees && (known.earlier_epochs == EarlierEpochs::Unsettled || !served.confirm_sole_acting(until).await) {
-            return Err(region_unreachable(
-                "an unreachable region may have granted the key, or extended its grant: it can be released once that \
-                 region is back or declared lost",
-            ));
-        }
-        let fencing = match known.earlier_epochs {
-            EarlierEpochs::Unsettled => served.presume_executed(&call.key, call.fencing).await?,
-            EarlierEpochs::Settled | EarlierEpochs::Lost => call.fencing,
-        };
-        self.resolve_key_consistency(&mut served, &call.key)?;
-        let (verdict, bytes) = match &call.verdict {
-            OperatorVerdict::NotExecuted => (KeyVerdict::NotExecuted, Bytes::new()),
-            OperatorVerdict::Executed(envelope) => {
-                let envelope = self.filter_verdict(&call.key, envelope)?;
-                let (bytes, digest) =
-                    served.partition.with_vault(|vault| vault.store_envelope(&call.key, &envelope))?;
-                (KeyVerdict::Executed(digest), bytes)
-            }
-        };
-        let (actor, reason) = (call.actor.as_str().into(), call.reason.as_str().into());
-        // In a single-region cluster no other region can have issued a token of a later epoch: it is invented, and
-        // counts as stale.
-        let last = FencingToken { epoch: served.scope.epoch(), sequence: u64::MAX };
-        let is_shared = served.partition.shared_view(&served.home).is_some();
-        let token = if is_shared { fencing } else { fencing.min(last) };
-        let kind = CommandKind::Resolve { token, verdict, actor, reason };
-        #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
-        let outcome = match served.propose(&call.key, kind, bytes).await? {
-            KeyReply::Resolved(state) => ResolveOutcome::Resolved(state),
-            KeyReply::StaleToken(_) if known.answer_record.is_some() => {
-                ResolveOutcome::StaleToken(RecordState::Completed)
-            }
-            KeyReply::StaleToken(RecordState::Absent) => {
-                check_reportable(RecordState::Absent, known.earlier_epochs)?;
-                ResolveOutcome::StaleToken(RecordState::Absent)
-            }
-            KeyReply::StaleToken(state) => ResolveOutcome::StaleToken(state),
-            reply => return Err(reply_error(&reply)),
-        };
-        served.wait_until_replicated(until).await?;
         Ok(Located { outcome, location: served.location() })
     }
 
@@ -428,7 +384,7 @@ impl KeyService {
 
 /// Converts a reply that is no outcome of the command: its epoch is not open any more, another region registers the key,
 /// or the program is wrong.
-fn reply_error(reply: &KeyReply) -> Failure {
+pub(super) fn reply_error(reply: &KeyReply) -> Failure {
     if let KeyReply::Void { open } = reply {
         Cause::EpochChanged { open: *open }.definite()
     } else if *reply == KeyReply::Raced {

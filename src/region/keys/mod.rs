@@ -23,6 +23,7 @@ pub(super) mod replays;
 mod replica_reads;
 mod reserve;
 mod reserve_checks;
+mod resolve;
 mod response_filters;
 pub(super) mod revalidation;
 mod routing;

@@ -12,7 +12,7 @@ use crate::region::partition::Partition;
 use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
 use crate::rules::multi_region::attempt::GrantName;
 use crate::rules::multi_region::state::EarlierEpochs;
-use crate::rules::multi_region::verdicts;
+use crate::rules::multi_region::{key_resolution, verdicts};
 use crate::rules::policy::Consistency;
 use crate::rules::policy::endpoint_names::without_user_data;
 use crate::rules::policy::response_filter::WITHHELD;
@@ -73,6 +73,11 @@ impl Partition {
         let Some(record) = self.read(self.group.record(&call.key))?.filter(|record| record.answer.is_some()) else {
             return Ok(None);
         };
+        if let (Some(view), Some(merged)) = (&self.global_view, self.merged_record(&call.key)?)
+            && key_resolution::is_retracted(&record, &merged, &view.own_region)
+        {
+            return Ok(None);
+        }
         self.replay_record(call, &record, epoch, terms)
     }
 
@@ -161,6 +166,9 @@ impl LeaderCall<'_> {
             check_reportable(known.as_ref().map_or(RecordState::Absent, Record::state), read.earlier_epochs)?;
             let Some(mut record) = known else { return Ok(None) };
             partition.decrypt_checkpoint(key, &mut record.checkpoint)?;
+            if let Some(story) = &mut record.story {
+                story.request = partition.with_vault(|vault| vault.read_request(key, story))?;
+            }
             let Some(answer) = record.answer else { return Ok(Some(KeyDetails::from_record(record, None))) };
             if let Some(envelope) = partition.envelope(key, &answer)? {
                 return Ok(Some(KeyDetails::from_record(record, Some(envelope))));
@@ -206,6 +214,7 @@ pub(crate) fn reserve_command(
         nonce: call.nonce.clone(),
         doubt,
         expected_token: record.and_then(Record::last_token),
+        request: None,
     };
     KeyCommand { epoch, kind: CommandKind::Reserve(Box::new(reserve)) }
 }
@@ -226,7 +235,8 @@ mod tests {
                 .map(|past| reported(state, past));
             assert_eq!(reports, ["known", "unknown for good", "unknown now"], "{state:?}");
         }
-        for state in [RecordState::Held, RecordState::Lapsed, RecordState::OutcomeUnknown, RecordState::Completed] {
+        for state in [RecordState::InProgress, RecordState::Lapsed, RecordState::OutcomeUnknown, RecordState::Completed]
+        {
             assert_eq!(reported(state, EarlierEpochs::Lost), "known", "{state:?} does not depend on an earlier epoch");
         }
     }

@@ -33,12 +33,13 @@ impl KeyService {
         let home = self.config.home_of(key, until).await?;
         self.admission.reads.read_ahead(partition, key, Queueing::Behind).await?;
         let own = partition.read(partition.group.record(key))?;
-        let own_grant =
-            own.as_ref().filter(|own| own.state() == RecordState::Held).and_then(Record::current_attempt).and_then(
-                |attempt| {
-                    (call.nonce.is_some() && attempt.nonce == call.nonce && !attempt.flagged).then_some(attempt.token)
-                },
-            );
+        let own_grant = own
+            .as_ref()
+            .filter(|own| own.state() == RecordState::InProgress)
+            .and_then(Record::current_attempt)
+            .and_then(|attempt| {
+                (call.nonce.is_some() && attempt.nonce == call.nonce && !attempt.flagged).then_some(attempt.token)
+            });
         let answered = partition.global_view.as_ref().map(|view| view.answer_record(key)).transpose()?.flatten();
         let known = match answered.or(own) {
             Some(record) if !record.state().is_free() => Some(record),
@@ -47,7 +48,7 @@ impl KeyService {
         let state = known.as_ref().map_or(RecordState::Absent, Record::state);
         // Only a majority can say whether that completion counts. Until then the key must not pass for unused.
         let is_undecided = state != RecordState::Completed && partition.group.may_have_completed(key);
-        let (state, own_grant) = if is_undecided { (RecordState::Held, None) } else { (state, own_grant) };
+        let (state, own_grant) = if is_undecided { (RecordState::InProgress, None) } else { (state, own_grant) };
         let epoch = partition.group.open_epoch(&home).unwrap_or(LOCAL_EPOCH);
         Ok(Located { outcome: AppliedKey { state, own_grant }, location: partition.location(home, epoch) })
     }

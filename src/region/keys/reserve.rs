@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::{CallerDigest, Fingerprint, FingerprintMethod, HomeId};
+use crate::base::ids::{CallerDigest, EndpointName, Fingerprint, FingerprintMethod, HomeId};
 use crate::base::limits;
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::region::admission::client_anomalies::KeyUse;
@@ -30,8 +30,10 @@ use crate::rules::multi_region::attempt::GrantName;
 use crate::rules::multi_region::placement::Placement;
 use crate::rules::multi_region::registration::Origin;
 use crate::rules::multi_region::steps::{Event, Finding, Progress, Step};
+use crate::rules::policy::path_policy::JOB_PATH;
 use crate::rules::reservation::command::{ClaimScope, CommandKind};
 use crate::rules::reservation::presume::Intent;
+use crate::rules::reservation::story::RequestDetails;
 use crate::rules::reservation::{KeyReply, Record};
 
 /// The worker in the history of a saga that its caller's retry has resumed.
@@ -237,6 +239,7 @@ impl<'a> ReserveRun<'a> {
             };
         } else if let CommandKind::Reserve(reserve) = &mut command.kind {
             reserve.fingerprint.owner = self.stored_owner();
+            reserve.request = preview.is_none().then(|| self.stored_request()).transpose()?.flatten();
         }
         let is_new = record.is_none() && tokens.is_empty();
         let is_bound = record.as_ref().is_some_and(Record::is_bound);
@@ -371,6 +374,17 @@ impl<'a> ReserveRun<'a> {
     /// The owner that a grant records. A replica of an older program would drop it, and so differ from the others.
     fn stored_owner(&self) -> Option<CallerDigest> {
         self.call.owner().filter(|_| self.service.config.cluster_config().version.has_owners())
+    }
+
+    /// What the story of a grant records of its request.
+    fn stored_request(&self) -> Result<Option<RequestDetails>, Failure> {
+        if !self.service.has_stories() {
+            return Ok(None);
+        }
+        let path = self.call.path.as_ref().map(EndpointName::as_str);
+        let path = path.filter(|path| *path != JOB_PATH && !self.terms.is_outcome_only).unwrap_or_default();
+        let plain = RequestDetails::new(path, &self.call.correlation_id);
+        self.partition.with_vault(|vault| vault.store_request(&self.call.key, plain)).map(Some)
     }
 
     /// How long the call may still wait, if it has found another attempt in flight.

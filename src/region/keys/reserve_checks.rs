@@ -37,6 +37,8 @@ pub(super) struct ReserveTerms {
     severity: Severity,
     /// A held key with the checkpoint of a saga is granted to its retry.
     pub(super) resumes_sagas: bool,
+    /// The policy keeps all but the status of a response out of the store, so the path of the request stays out too.
+    pub(super) is_outcome_only: bool,
     /// Why the policies cannot be read. Then no new grant is made.
     policy_error: Option<Failure>,
 }
@@ -56,7 +58,14 @@ impl KeyService {
                 consistency: named.contract.consistency,
                 fails_open: named.contract.fail == FailMode::Open,
             };
-            ReserveTerms { policy, limits, severity, resumes_sagas: named.holds_by_default, policy_error: None }
+            ReserveTerms {
+                policy,
+                limits,
+                severity,
+                resumes_sagas: named.holds_by_default,
+                is_outcome_only: named.contract.response_filter.outcome_only,
+                policy_error: None,
+            }
         });
         terms.unwrap_or_else(|error| {
             let severity = self.config.unnamed_severity();
@@ -67,6 +76,7 @@ impl KeyService {
                 limits: KeyLimits::default(),
                 severity,
                 resumes_sagas: false,
+                is_outcome_only: true,
                 policy_error: Some(error),
             }
         })

@@ -3,12 +3,13 @@
 
 use holdfast_client::client;
 
-use crate::base::ids::{EndpointName, RecordKey, TenantId};
+use crate::base::ids::{EndpointName, TenantId};
 use crate::region::calls::{CompleteCall, Envelope};
 use crate::region::failure::{Cause, Failure};
 use crate::region::keys::KeyService;
 use crate::rules::cluster_config::ClusterConfig;
 use crate::rules::policy::response_filter;
+use crate::rules::reservation::Record;
 use crate::storage::codec::pb;
 use crate::storage::codec::token::Claims;
 
@@ -18,16 +19,19 @@ impl KeyService {
         self.filter_response(&call.key.tenant, Some(&claims.endpoint), claims.policy_revision, &call.envelope)
     }
 
-    /// What is stored of the response in an operator's verdict. The endpoint is that of the regional record, so the
-    /// grants of other regions have to be imported first.
-    pub(super) fn filter_verdict(&self, key: &RecordKey, envelope: &Envelope) -> Result<pb::Envelope, Failure> {
-        let partition = self.partitions.of(key)?;
-        match partition.read(partition.group.record(key))? {
+    /// What is stored of the response in an operator's verdict on a record.
+    pub(super) fn filter_verdict(
+        &self,
+        tenant: &TenantId,
+        record: Option<&Record>,
+        envelope: &Envelope,
+    ) -> Result<pb::Envelope, Failure> {
+        match record {
             Some(record) => {
-                self.filter_response(&key.tenant, Some(&record.endpoint), record.terms.policy_revision, envelope)
+                self.filter_response(tenant, Some(&record.endpoint), record.terms.policy_revision, envelope)
             }
             // The verdict will be refused, but only after its response was written to the log.
-            None => self.filter_response(&key.tenant, None, 0, envelope),
+            None => self.filter_response(tenant, None, 0, envelope),
         }
     }
 

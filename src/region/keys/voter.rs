@@ -111,7 +111,7 @@ impl Voter<'_> {
         let group = &self.partition.group;
         let most = limits::MAX_VOTED_KEYS / usize::from(group.store().partition_count().get().get());
         if traces.votes.is_empty() && group.votes(|table| table.key_count()) >= most {
-            return Err(overloaded(Overload::HeldKeys));
+            return Err(overloaded(Overload::KeysInProgress));
         }
         let cast =
             CastVote { key: key.clone(), vote, expected: traces.votes.clone(), read_at: traces.global.position() };

@@ -239,10 +239,10 @@ impl GlobalView {
         Ok(key.time_ms().zip(horizon_ms).is_some_and(|(time_ms, horizon_ms)| time_ms <= horizon_ms))
     }
 
-    /// The import that marks a regional record without an answer as completed in another region. `None` if there is no
-    /// such record, or no such completion.
+    /// The import that marks a regional record without an answer as completed in another region, or tells one of
+    /// retracted answers. `None` if there is no such record, or no such completion.
     pub(crate) fn completion_import(&self, key: &RecordKey, own: Option<&Record>) -> Result<Option<Import>, Failure> {
-        if own.is_none_or(Record::is_answered) {
+        if own.is_none() {
             return Ok(None);
         }
         let merged = self.read(self.replica.record(key))?;

@@ -220,7 +220,7 @@ impl Partition {
     /// Starts the leases of the grants that were made before this node led.
     fn restart_leases(&self, leases: &GrantLeases) -> Result<(), StoreError> {
         let now = clock::monotonic();
-        for key in self.group.store().held_keys()? {
+        for key in self.group.store().keys_in_progress()? {
             if let Some(holding) = self.group.record(&key)?.as_ref().and_then(Record::active_grant) {
                 leases.load(key, holding, now);
             }

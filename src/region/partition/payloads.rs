@@ -68,12 +68,14 @@ impl Partition {
         let own = self.read(self.group.record(key))?;
         let merged = self.read(self.global_view.as_ref().map(|view| view.replica.record(key)).transpose())?.flatten();
         let completed_at = first_completion(own.as_ref(), merged.as_ref());
-        let (digests, checkpoint): (BTreeSet<Digest>, _) = match group.id().is_global() {
-            true => (
-                merged.iter().flat_map(MergedRecord::completions).map(|(_, one)| one.envelope).collect(),
-                merged.and_then(|merged| merged.checkpoint_update?.checkpoint),
+        let (digests, checkpoint, story): (BTreeSet<Digest>, _, _) = match (group.id().is_global(), own, merged) {
+            (true, _, Some(merged)) => (
+                merged.envelopes().collect(),
+                merged.checkpoint_update.and_then(|update| update.checkpoint),
+                merged.story,
             ),
-            false => (own.iter().flat_map(Record::envelopes).collect(), own.and_then(|own| own.checkpoint)),
+            (false, Some(own), _) => (own.envelopes().collect(), own.checkpoint, own.story),
+            (true, _, None) | (false, None, _) => Default::default(),
         };
         let mut rewrite = KeyRewrite { key: key.clone(), replacements: Vec::new() };
         if let Some(checkpoint) = checkpoint {
@@ -81,6 +83,10 @@ impl Partition {
             rewrite
                 .replacements
                 .extend(self.with_vault(|vault| vault.replacement(key, &stored, checkpoint.stored_at))?);
+        }
+        if let Some(story) = story.filter(|story| !story.request.data.is_empty()) {
+            let stored = StoredPayload::request(&story.request);
+            rewrite.replacements.extend(self.with_vault(|vault| vault.replacement(key, &stored, story.began_at))?);
         }
         for digest in digests {
             let Some(bytes) = self.read(group.store().stored_envelope(key, &digest))? else { continue };
@@ -100,8 +106,7 @@ impl Partition {
         let mut rewrite = KeyRewrite { key: key.clone(), replacements: Vec::new() };
         let Some(view) = &self.global_view else { return Ok(rewrite) };
         let merged = self.read(view.replica.record(key))?;
-        let named: BTreeSet<_> =
-            merged.iter().flat_map(MergedRecord::completions).map(|(_, one)| one.envelope).collect();
+        let named: BTreeSet<_> = merged.iter().flat_map(MergedRecord::envelopes).collect();
         // A record that has displaced nothing is of a later use of the key.
         let displacing = merged.filter(|merged| !merged.not_kept.is_empty());
         for digest in digests.iter().filter(|digest| !named.contains(*digest)) {
@@ -145,6 +150,10 @@ impl Partition {
 
 /// The earliest known completion of a key, by which an erasure covers all of its responses. 0 if none is known.
 fn first_completion(own: Option<&Record>, merged: Option<&MergedRecord>) -> LogTime {
+    // The time of a retracted completion is not kept.
+    if own.is_some_and(|own| !own.retracted.is_empty()) || merged.is_some_and(|merged| !merged.retracted.is_empty()) {
+        return LogTime::default();
+    }
     let late = own.into_iter().flat_map(|own| &own.history).filter(|event| event.kind == EventKind::Late);
     let answer = own.and_then(|own| own.answer).map(|answer| answer.completed_at);
     let merged = merged.into_iter().flat_map(MergedRecord::completions).map(|(_, one)| one.completed_at);

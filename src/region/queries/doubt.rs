@@ -134,7 +134,7 @@ impl Partition {
             traced.entry(key).or_default().extend(votes);
         }
         let is_all_lost = global.global_homes.values().flat_map(hiding_epochs).all(|ended| ended.lost.is_some());
-        for index in [KeyedRows::Held].into_iter().chain((!is_all_lost).then_some(KeyedRows::Unfinished)) {
+        for index in [KeyedRows::InProgress].into_iter().chain((!is_all_lost).then_some(KeyedRows::Unfinished)) {
             for key in view.read(view.replica.group().store().indexed_keys(index, after, DOUBT_PAGE_KEYS))? {
                 traced.entry(key).or_default();
             }

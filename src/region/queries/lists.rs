@@ -15,13 +15,13 @@ use crate::base::limits;
 use crate::base::platform;
 use crate::base::telemetry::metrics::Overload;
 use crate::base::time::LogTime;
-use crate::consensus::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Failure, overloaded, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::rules::multi_region::key_resolution::listed_record;
 use crate::rules::multi_region::merge::MergedRecord;
 use crate::rules::reservation::Record;
+use crate::rules::reservation::held::{self, HeldEndpoint};
 use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::summary::{KeyFilter, KeySummary};
 use crate::storage::codec;
@@ -103,6 +103,17 @@ impl KeyQueries<'_> {
         self.read_in_turn(until, limits::SCAN_PAUSE_FACTOR, read).await
     }
 
+    /// The endpoints with held keys, of all tenants and regions, as this node has applied them. The one with the oldest
+    /// request comes first. Reads no record.
+    pub(crate) fn held(self) -> Vec<HeldEndpoint> {
+        // A regional record stays held after another region has resolved its key, so the merged ones count.
+        let of = |partition: &Partition| match &partition.global_view {
+            Some(view) => view.replica.group().held_endpoints(),
+            None => partition.group.held_endpoints(),
+        };
+        held::add_up(self.region.partitions.iter().flat_map(of))
+    }
+
     /// Reads of many keys run one at a time, with pauses that leave the processors to calls on keys.
     pub(super) async fn read_in_turn<T: Send + 'static>(
         self,
@@ -130,37 +141,15 @@ impl KeyQueries<'_> {
         });
         scanned.await.map_err(|panicked| unexpected_reply(&panicked))?
     }
-
-    /// The first tenant after the given one that may have unfinished keys in a partition.
-    ///
-    /// # Errors
-    /// If the store cannot be read.
-    pub async fn next_unfinished_tenant(
-        self,
-        partition: PartitionId,
-        after: Option<TenantId>,
-    ) -> Result<Option<TenantId>, Failure> {
-        let partition = self.region.partitions.by_id(partition)?.clone();
-        partition.check_running()?;
-        // Each status comes here, and stops waiting after a moment. Without the lock its threads would pile up on a hung disk.
-        let turn = Arc::clone(&self.region.next_list_read).lock_owned().await;
-        let found = platform::run_blocking(move || {
-            let _turn = turn;
-            let next = |group: &Group| group.store().next_tenant(KeyedRows::Unfinished, after.as_ref());
-            let merged =
-                partition.global_view.as_ref().map(|view| view.read(next(view.replica.group()))).transpose()?;
-            Ok(partition.read(next(&partition.group))?.into_iter().chain(merged.flatten()).min())
-        });
-        found.await.map_err(|panicked| unexpected_reply(&panicked))?
-    }
 }
 
 /// The index that has every key that a filter selects, if there is one.
 fn index_for(filter: &KeyFilter) -> Option<KeyedRows> {
     match filter.state {
+        _ if filter.failed => Some(KeyedRows::Failed),
         _ if filter.unfinished => Some(KeyedRows::Unfinished),
         Some(RecordState::Lapsed | RecordState::OutcomeUnknown) => Some(KeyedRows::Unfinished),
-        Some(RecordState::Held) => Some(KeyedRows::Held),
+        Some(RecordState::InProgress) => Some(KeyedRows::InProgress),
         Some(RecordState::Absent | RecordState::Released | RecordState::Completed) | None => None,
     }
 }
@@ -183,7 +172,7 @@ impl Partition {
             }
             _ => (own?, LogTime::default()),
         };
-        filter.matches(&record).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?
+        filter.matches(&record, replicated_at).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?
     }
 
     pub(super) fn candidate(&self, key: RecordKey) -> Result<Candidate, Failure> {

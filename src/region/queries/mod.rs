@@ -1,7 +1,5 @@
 //! What services read beyond single keys: `lists` of keys, `watches` of their outcomes, `conflicts`, and keys in `doubt`.
-//! `backlog` counts the keys that wait for an operator.
 
-pub(crate) mod backlog;
 pub mod conflicts;
 pub mod doubt;
 pub mod lists;

@@ -94,7 +94,7 @@ async fn records_and_configuration_are_replicated_before_a_second_region_joins()
     node.wait_for_backfill().await;
     let replica = region.global().unwrap().replica(PartitionId(0)).unwrap();
     assert!(replica.record(&key("done")).unwrap().unwrap().answer().is_some());
-    assert!(replica.record(&key("running")).unwrap().unwrap().attempts[0].is_held());
+    assert!(replica.record(&key("running")).unwrap().unwrap().attempts[0].is_in_progress());
     assert!(matches!(reserve_with(&node, "done", b"n2").await, ReserveOutcome::Replay(_)));
     assert!(matches!(reserve_with(&node, "running", b"n2").await, ReserveOutcome::InProgress { .. }));
     complete(&node, "running", token(&running)).await;

@@ -80,7 +80,8 @@ async fn a_verdict_stores_no_marker() {
     let lapse = CommandKind::Lapse { token: fencing, lease_revision };
     call_in(&node, &leader(&node)).propose(&key("a"), lapse, bytes::Bytes::new()).await.unwrap();
     let verdict = OperatorVerdict::Executed(marked());
-    let call = ResolveCall { key: key("a"), fencing, verdict, actor: "ada".into(), reason: "a test".into() };
+    let call =
+        ResolveCall { key: key("a"), fencing, verdict, actor: "ada".into(), reason: "a test".into(), corrects: None };
     node.region.keys().resolve(&call, test_deadline()).await.unwrap();
     assert_stored(&node, "a", &envelope());
 }

@@ -27,6 +27,7 @@ async fn add_expiring(partition: &Partition, key: &RecordKey) {
         nonce: None,
         doubt: Doubt::Settled,
         expected_token: None,
+        request: None,
     };
     let reply = propose(CommandKind::Reserve(Box::new(reserve))).await;
     let KeyReply::Granted(grant) = reply else { panic!("{reply:?}") };

@@ -21,8 +21,7 @@ pub struct EndpointLoad {
     /// The number of records that are stored at the same time.
     pub records: u64,
     /// Keys that are in progress at the same time at the peak, if every attempt takes its whole lease.
-    /// These are not held keys, whose outcome is unknown.
-    pub held: u64,
+    pub in_progress: u64,
     /// The size of a record.
     pub stored: StoredSize,
 }
@@ -49,7 +48,7 @@ impl EndpointLoad {
             peak_per_s: endpoint.peak_per_s(),
             peak_operations_per_s: endpoint.peak_operations_per_s(),
             records: round_up(endpoint.records()),
-            held: round_up(endpoint.held()),
+            in_progress: round_up(endpoint.in_progress()),
             stored: StoredSize::of(endpoint),
         }
     }

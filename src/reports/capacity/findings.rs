@@ -134,7 +134,7 @@ fn in_progress(plan: &CapacityPlan) -> Option<PlanFinding> {
         count(in_progress),
         count(most)
     );
-    warning("held-keys", text)
+    warning("keys-in-progress", text)
 }
 
 fn buffers(plan: &CapacityPlan) -> Option<PlanFinding> {

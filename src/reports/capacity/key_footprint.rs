@@ -75,6 +75,7 @@ impl KeyFootprint {
                 nonce: nonce.clone(),
                 doubt: Doubt::Settled,
                 expected_token: None,
+                request: None,
             })),
         };
         let in_progress = decide(None, &reserve, &context(0)).record?;
@@ -90,6 +91,7 @@ impl KeyFootprint {
                 envelope: digest,
                 retention_ms: None,
                 answered_elsewhere: false,
+                failure: None,
             })),
         };
         let mut completed = decide(Some(&in_progress), &complete, &context(1)).record?;

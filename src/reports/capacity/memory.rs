@@ -35,7 +35,7 @@ pub(super) fn write_buffers(groups: u64) -> u64 {
 
 /// Keys that are in progress at the same time in the whole region.
 pub(super) fn in_progress(carried: &[EndpointLoad]) -> u64 {
-    carried.iter().fold(0, |sum, endpoint| sum.saturating_add(endpoint.held))
+    carried.iter().fold(0, |sum, endpoint| sum.saturating_add(endpoint.in_progress))
 }
 
 /// The parts of the memory.

@@ -117,7 +117,7 @@ fn what_may_not_go_well_is_a_warning() {
         (plan(100_000, "nodes = 1", ""), "one-node"),
         (plan(100_000, "nodes = 4", ""), "even-nodes"),
         (plan(100_000_000, "", ""), "faster-than-measured"),
-        (plan(20_000_000, "", "lease = \"1h\""), "held-keys"),
+        (plan(20_000_000, "", "lease = \"1h\""), "keys-in-progress"),
         (plan(100_000, "partitions = 256\nwrite_buffer_bytes = 100_663_296", ""), "write-buffers-small"),
         (plan(50_000_000, "block_cache_bytes = 134_217_728", ""), "block-cache-small"),
     ];

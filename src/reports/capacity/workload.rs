@@ -83,9 +83,8 @@ impl EndpointWorkload {
     }
 
     /// Keys in progress at the same time at the peak, if every attempt takes its whole lease: at most one day's.
-    /// These are not held keys, whose outcome is unknown.
     #[must_use]
-    pub fn held(&self) -> f64 {
+    pub fn in_progress(&self) -> f64 {
         (self.peak_per_s() * self.lease_ms as f64 / 1_000.0).min(self.keys_per_day)
     }
 }
@@ -113,6 +112,6 @@ mod tests {
         assert_eq!(endpoint(12 * HOUR, 5.0).records(), 86_400.0, "no half day has more than the day");
         assert_eq!(endpoint(36 * HOUR, 1.0).records(), 1.5 * 86_400.0);
         assert_eq!(endpoint(HOUR, 5.0).peak_operations_per_s(), 12.5);
-        assert_eq!(endpoint(HOUR, 4.0).held(), 120.0);
+        assert_eq!(endpoint(HOUR, 4.0).in_progress(), 120.0);
     }
 }

@@ -75,11 +75,12 @@ kinds! {
 }
 
 kinds! {
-    /// The kinds that the console adds from its history of calls and its scans of keys, worst first.
+    /// The kinds that the console adds from its history of calls and its reading of the audit log, worst first.
     OF_USE:
     OUTCOMES_UNKNOWN = "outcomes_unknown" PAGE "HoldfastOutcomesUnknown" "unknown-outcomes";
     INDEFINITE = "indefinite_failures" PAGE "HoldfastIndefiniteFailures" "slow-node";
     CONFLICTS = "conflicts_open" TICKET "HoldfastConflictsOpen" "conflicts";
+    VERDICT_CONTRADICTED = "verdict_contradicted" TICKET "HoldfastVerdictContradicted" "unknown-outcomes";
     OVERLOADED = "overloaded" TICKET "HoldfastOverloaded" "slow-node";
     KEYS_REUSED = "keys_reused" TICKET "HoldfastKeysReused" "reused-keys";
     QUOTA_NEAR = "quota_near" TICKET "HoldfastQuotaNear" "quota";

@@ -238,7 +238,7 @@ impl Case {
         };
         let (action, reason) = match record.state {
             RecordState::Completed => return None,
-            RecordState::Held => (Action::Look, "it ran, and its attempt may still report that".to_owned()),
+            RecordState::InProgress => (Action::Look, "it ran, and its attempt may still report that".to_owned()),
             _ if record.has_checkpoint => (Action::Look, "it has a checkpoint: later steps may be missing".to_owned()),
             RecordState::Lapsed | RecordState::OutcomeUnknown => {
                 (Action::Complete, "it ran, and no response was recorded".to_owned())
@@ -262,7 +262,7 @@ impl Case {
             RecordState::Released | RecordState::Absent => None,
             RecordState::Completed if record.has_failed => None,
             RecordState::Completed => look("retries are answered with a success, which cannot be taken back"),
-            RecordState::Held => look("its attempt may still run"),
+            RecordState::InProgress => look("its attempt may still run"),
             RecordState::Lapsed | RecordState::OutcomeUnknown => {
                 // The list also has the times of changes in other regions.
                 let changed_ms = self.listed.map_or(0, |listed| listed.changed_ms);

@@ -56,7 +56,7 @@ impl Found {
             Self::Nothing => "absent",
             Self::Record(record) => match record.state {
                 RecordState::Absent => "absent",
-                RecordState::Held => "held",
+                RecordState::InProgress => "in_progress",
                 RecordState::Lapsed => "lapsed",
                 RecordState::OutcomeUnknown => "outcome_unknown",
                 RecordState::Released => "released",

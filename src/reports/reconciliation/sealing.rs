@@ -151,7 +151,7 @@ impl Survey {
             Found::Unanswered(why) => return SealStep::Report(why.clone()),
         };
         // A verdict is signed, and is compared with what the service reports later. But it cannot set a retention.
-        let may_resolve = self.retention_ms().is_none() && self.unfinished <= limits::MAX_RECONCILED_CHANGES;
+        let may_resolve = self.retention_ms().is_none() && self.unfinished <= limits::MAX_REPORTED_CHANGES;
         match record.state {
             RecordState::Completed => SealStep::Done,
             _ if record.has_checkpoint => {
@@ -161,12 +161,12 @@ impl Survey {
             _ if record.endpoint != self.endpoint => {
                 SealStep::Report(format!("it is unfinished under {:?}: seal with that --endpoint", record.endpoint))
             }
-            RecordState::Held if record.is_seal => SealStep::Seal,
-            RecordState::Held if standing.lease_ms > limits::MAX_AWAITED_LEASE_MS => SealStep::Report(format!(
+            RecordState::InProgress if record.is_seal => SealStep::Seal,
+            RecordState::InProgress if standing.lease_ms > limits::MAX_AWAITED_LEASE_MS => SealStep::Report(format!(
                 "it is in progress: run the command again when its lease of {} has ended",
                 duration(standing.lease_ms.into())
             )),
-            RecordState::Held => SealStep::Wait("the lease of an attempt has not ended".to_owned()),
+            RecordState::InProgress => SealStep::Wait("the lease of an attempt has not ended".to_owned()),
             RecordState::Lapsed | RecordState::OutcomeUnknown if may_resolve && !record.is_seal => {
                 SealStep::Resolve(record.grant)
             }

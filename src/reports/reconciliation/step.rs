@@ -56,14 +56,14 @@ pub fn next<'a>(line: &'a Line, found: &Found, binding: &Binding) -> Step<'a> {
     if !is_planned && !is_sealing && !is_answered {
         return Step::Skip(format!(
             "the key was granted again, and is {}: reconcile again",
-            found.state_name().replace("held", "in progress")
+            found.state_name().replace("in_progress", "in progress")
         ));
     }
     match (record.state, completes) {
         (RecordState::Completed, true) | (RecordState::Released | RecordState::Absent, false) => Step::Done,
-        (RecordState::Held, _) if is_sealing => Step::Wait,
-        (RecordState::Completed, false) | (RecordState::Held, _) => {
-            Step::Skip(format!("the key is {}", found.state_name().replace("held", "in progress")))
+        (RecordState::InProgress, _) if is_sealing => Step::Wait,
+        (RecordState::Completed, false) | (RecordState::InProgress, _) => {
+            Step::Skip(format!("the key is {}", found.state_name().replace("in_progress", "in progress")))
         }
         (RecordState::Released | RecordState::Absent, true) => Step::Seal,
         (RecordState::Lapsed | RecordState::OutcomeUnknown, true) => Step::Resolve(record.grant, response),

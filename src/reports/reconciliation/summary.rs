@@ -90,8 +90,8 @@ impl Planned {
         self.common_ms = Some((first.min(changed_ms), last.max(changed_ms)));
     }
 
-    /// Names the common cause of more lines than people can check, or than a run applies.
-    fn advice(&self, completes: u64) -> impl Iterator<Item = String> + use<> {
+    /// Names the common cause of more lines than people can check.
+    fn advice(&self) -> impl Iterator<Item = String> + use<> {
         let missing = self.findings.get(&(Finding::NoEffect, Action::Look)).copied().unwrap_or_default();
         let has_unknown = self.findings.keys().any(|(finding, _)| *finding == Finding::UnknownKey);
         let notes = [
@@ -109,11 +109,6 @@ impl Planned {
                     rfc3339(first),
                     rfc3339(last.saturating_add(1))
                 )
-            }),
-            (completes > limits::MAX_RECONCILED_CHANGES as u64).then(|| {
-                "Applying takes several runs, and an audit entry for each key. `holdfast reconcile --seal` \
-                 completes all keys of the file in one."
-                    .to_owned()
             }),
         ];
         notes.into_iter().flatten()
@@ -164,7 +159,7 @@ impl Planned {
                 format!("Read the plan, then: holdfast reconcile --apply {} --reason TEXT{confirm}", shell_word(plan))
             }),
         ];
-        let advice = self.advice(lines_of(Action::Complete));
+        let advice = self.advice();
         let found = self.findings.iter().map(|((finding, action), keys)| (finding.as_str(), action.as_str(), *keys));
         let counts = std::iter::once(("matches", "", self.matches)).chain(found);
         let counts =
@@ -195,11 +190,14 @@ impl Progress {
             }
             Applied::Changed => {
                 self.changed += 1;
+                if self.changed > limits::MAX_REPORTED_CHANGES {
+                    return None;
+                }
                 ("changed", String::new())
             }
             Applied::Skipped(reason) => {
                 self.skipped += 1;
-                if self.skipped > limits::MAX_RECONCILED_CHANGES as u64 {
+                if self.skipped > limits::MAX_REPORTED_CHANGES as u64 {
                     return Some(reason);
                 }
                 ("skipped", reason)
@@ -220,10 +218,12 @@ impl Progress {
             ("waiting", self.waiting),
             ("for_people", self.for_people),
         ];
-        let most = count(limits::MAX_RECONCILED_CHANGES as u64);
+        let most = count(limits::MAX_REPORTED_CHANGES as u64);
         let notes = [
             (self.waiting > 0)
-                .then(|| format!("Run the command again for the waiting lines: a run changes at most {most} keys.")),
+                .then(|| "The run has stopped early. Run the command again for the waiting lines.".to_owned()),
+            (self.changed > limits::MAX_REPORTED_CHANGES)
+                .then(|| format!("The first {most} changed keys are shown. The audit log has an entry for each key.")),
             (self.for_people > 0)
                 .then(|| "Lines with compensate and look are for people, and are never applied.".to_owned()),
             unprotected_note(self.unprotected),

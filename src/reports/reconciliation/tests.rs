@@ -20,7 +20,7 @@ const DAY: Period = Period { from_ms: 0, to_ms: 24 * HOUR };
 const COVERAGE: Coverage = Coverage { complete: Some(DAY), margin: Some(Span::from_ms(2 * HOUR)) };
 const DECLARATION: &str = "# complete from=1970-01-01T00:00:00Z to=1970-01-02T01:00:00+01:00";
 const STATES: [RecordState; 5] = [
-    RecordState::Held,
+    RecordState::InProgress,
     RecordState::Lapsed,
     RecordState::OutcomeUnknown,
     RecordState::Released,
@@ -219,7 +219,7 @@ fn sealing_spares_the_audit_log_and_takes_no_seal_for_a_common_key() {
     survey.add("k", &seal);
     assert!(!survey.has_common_key());
     assert_eq!(survey.next(&seal), SealStep::Claim);
-    for _ in 0..=limits::MAX_RECONCILED_CHANGES {
+    for _ in 0..=limits::MAX_REPORTED_CHANGES {
         assert_eq!(survey.next(&request), SealStep::Resolve(lapsed.grant));
         survey.add("k", &request);
     }

@@ -99,8 +99,8 @@ pub struct Completion {
 /// The phase of a grant. The merge keeps the later one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicatedPhase {
-    /// In progress (not a held key, whose outcome is unknown): the request may be executing.
-    Held {
+    /// In progress: the request may be executing.
+    InProgress {
         /// The lease in milliseconds. It starts again where the record is imported (R7).
         lease_ms: u32,
         /// The number of this lease, counted for the grant.
@@ -143,7 +143,7 @@ impl ReplicatedAttempt {
     pub fn completions(&self) -> &[Completion] {
         match &self.phase {
             ReplicatedPhase::Completed(completions) => completions,
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released => &[],
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released => &[],
         }
     }
 
@@ -157,16 +157,16 @@ impl ReplicatedAttempt {
     #[must_use]
     pub fn may_have_run(&self) -> bool {
         match self.phase {
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Completed(_) => true,
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Completed(_) => true,
             ReplicatedPhase::Released => false,
         }
     }
 
-    /// Whether the grant is in progress (not a held key, whose outcome is unknown): the request may be executing now.
+    /// Whether the grant is in progress: the request may be executing now.
     #[must_use]
-    pub fn is_held(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         match self.phase {
-            ReplicatedPhase::Held { .. } => true,
+            ReplicatedPhase::InProgress { .. } => true,
             ReplicatedPhase::Lapsed | ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => false,
         }
     }

@@ -39,8 +39,8 @@ pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, reg
     let is_local = |attempt: &record::Attempt| attempt.token.epoch == LOCAL_EPOCH;
     for attempt in record.attempts.iter().filter(|attempt| attempt.token.epoch <= alone && !is_local(attempt)) {
         match &attempt.phase {
-            record::Phase::Held { lease_ms, lease_revision } => {
-                let phase = ReplicatedPhase::Held { lease_ms: *lease_ms, lease_revision: *lease_revision };
+            record::Phase::InProgress { lease_ms, lease_revision } => {
+                let phase = ReplicatedPhase::InProgress { lease_ms: *lease_ms, lease_revision: *lease_revision };
                 standing.push(replicated(attempt, phase));
             }
             record::Phase::Lapsed => standing.push(replicated(attempt, ReplicatedPhase::Lapsed)),
@@ -58,12 +58,22 @@ pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, reg
     let is_of_then = record.checkpoint_epoch <= alone && !record.attempts.iter().all(is_local);
     let checkpoint = record.checkpoint.clone().filter(|_| is_of_then);
     let placed = checkpoint.map(|checkpoint| CheckpointUpdate { commit: commit.clone(), checkpoint: Some(checkpoint) });
-    let first = KeyChange { key: key.clone(), attempts: standing, checkpoint_update: placed, is_registered: false };
+    let retracted = record.retracted.iter().map(|one| (GrantName::new(one.token, region), one.envelope));
+    let first = KeyChange {
+        key: key.clone(),
+        story: record.story.clone().filter(|_| record.last_token().is_some_and(|last| last.epoch <= alone)),
+        attempts: standing,
+        checkpoint_update: placed,
+        is_registered: false,
+        retracted: retracted.collect(),
+    };
     let one = |attempt| KeyChange {
         key: key.clone(),
         attempts: vec![attempt],
         checkpoint_update: None,
         is_registered: false,
+        story: None,
+        retracted: Vec::new(),
     };
     let has_content = |change: &KeyChange| !change.attempts.is_empty() || change.checkpoint_update.is_some();
     [first].into_iter().chain(late.into_iter().map(one)).filter(has_content).collect()
@@ -120,6 +130,7 @@ mod tests {
             nonce: None,
             doubt,
             expected_token: known,
+            request: None,
         }))
     }
 
@@ -133,6 +144,7 @@ mod tests {
             envelope: Digest([envelope; 32]),
             retention_ms: None,
             answered_elsewhere: false,
+            failure: None,
         }))
     }
 
@@ -196,7 +208,7 @@ mod tests {
             let all = merged(&mutations_from_record(&key(), record, ALONE, &eu()));
             (all.attempts.into_iter().map(|one| (one.phase, one.flagged)).collect::<Vec<_>>(), all.checkpoint_update)
         };
-        let running = ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 };
+        let running = ReplicatedPhase::InProgress { lease_ms: 500, lease_revision: 0 };
         let (attempts, placed) = phases(&in_progress);
         assert_eq!((attempts, placed.unwrap().checkpoint), (vec![(running.clone(), Some(false))], Some(checkpoint)));
         let both = vec![(ReplicatedPhase::Lapsed, Some(false)), (running, Some(true))];

@@ -5,10 +5,11 @@ use bytes::Bytes;
 use crate::base::ids::{Digest, EndpointName, Epoch, HomeId, RecordKey, RegionName, TenantId};
 use crate::base::time::LogTime;
 use crate::rules::cluster_config::Signature;
-use crate::rules::multi_region::attempt::{CheckpointUpdate, ReplicatedAttempt};
+use crate::rules::multi_region::attempt::{CheckpointUpdate, GrantName, ReplicatedAttempt};
 use crate::rules::multi_region::conflicts::{TaskId, TaskVerdict};
 use crate::rules::multi_region::electorate::Electorate;
 use crate::rules::multi_region::state::{ConsistencyRevision, StreamId};
+use crate::rules::reservation::story::Story;
 
 /// Brings a home under the global group, in the state that it has in its acting region. All earlier epochs count as
 /// settled.
@@ -163,6 +164,10 @@ pub struct KeyChange {
     pub checkpoint_update: Option<CheckpointUpdate>,
     /// Whether the key is registered, so that another home may have granted it too (R21).
     pub is_registered: bool,
+    /// The story of the key, if it has changed or its request has outlasted its grant's first mutation.
+    pub story: Option<Box<Story>>,
+    /// The completions that this change retracts (R23).
+    pub retracted: Vec<(GrantName, Digest)>,
 }
 
 /// Starts a new incarnation of a region whose data went back in time: it was restored from a backup, or its quorum was

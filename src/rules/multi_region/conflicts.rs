@@ -298,7 +298,7 @@ fn withdrawal_reason(record: &MergedRecord, winner: Option<&Winner>, token: &Gra
     }
     match record.get(token)?.phase {
         ReplicatedPhase::Released => Some(WithdrawalReason::Released),
-        ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Completed(_) => None,
+        ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Completed(_) => None,
     }
 }
 

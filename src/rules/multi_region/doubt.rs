@@ -94,7 +94,8 @@ impl<'a> GatheredVotes<'a> {
             let voted = join(open.filter(|vote| !self.is_spent(vote, now)));
             let is_open = |grant: &&ReplicatedAttempt| {
                 let epoch = grant.token.fencing.epoch;
-                let waits = |ended: &UnsettledEpoch| grant.is_held() || (ended.lost.is_none() && grant.may_have_run());
+                let waits =
+                    |ended: &UnsettledEpoch| grant.is_in_progress() || (ended.lost.is_none() && grant.may_have_run());
                 self.ended(home, epoch).is_some_and(waits) && tokens.iter().all(|token| token.epoch <= epoch)
             };
             let replicated = grants.clone().rfind(is_open);

@@ -13,6 +13,7 @@ use crate::rules::multi_region::merge;
 use crate::rules::multi_region::regional_epoch::{as_regional_attempt, import_of_removed_key, missing_import};
 use crate::rules::multi_region::state::{EarlierEpochs, Home};
 use crate::rules::reservation::command::{KeyContext, KeyFacts};
+use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::import::{self, Import};
 use crate::rules::reservation::record::{Attempt, Phase, Record, StoredAnswer};
 
@@ -139,6 +140,7 @@ fn may_have_run_elsewhere(own: Option<&Record>, merged: Option<&merge::MergedRec
 pub fn record_of_foreign_grants(own: Option<&Record>, merged: &merge::MergedRecord, me: &RegionName) -> Option<Record> {
     let attempts: Vec<Attempt> = foreign_local_grants(own, Some(merged), me).filter_map(as_regional_attempt).collect();
     let record = Record::with_attempts(merged.endpoint()?.clone(), merged.terms()?, attempts);
+    let record = Record { story: merged.story.clone(), ..record };
     (!record.attempts.is_empty()).then_some(record)
 }
 
@@ -150,9 +152,11 @@ pub fn listed_record(
     me: &RegionName,
     key_time_ms: Option<u64>,
 ) -> Option<Record> {
-    if own.as_ref().is_some_and(|own| own.answer.is_some()) {
+    if own.as_ref().is_some_and(|own| own.answer.is_some() && !is_retracted(own, merged, me)) {
         return own;
     }
+    // What is left of a regional record after a correction in another region says nothing that the merged one lacks.
+    let own = own.filter(|own| !own.is_answered() || merged.retracted.is_empty());
     if merged.answer().is_some() {
         return answer_record(merged, key_time_ms);
     }
@@ -171,6 +175,12 @@ pub fn listed_record(
     }
 }
 
+/// Whether an operator has retracted the answer of a regional record in another region (R23).
+#[must_use]
+pub fn is_retracted(own: &Record, merged: &merge::MergedRecord, me: &RegionName) -> bool {
+    own.answer.is_some_and(|answer| merged.retracted.contains(&(GrantName::new(answer.token, me), answer.envelope)))
+}
+
 /// Whether a grant may still be returned, by the merged record as it is now: the key has no completion, the grant has
 /// not ended in another region, and there is no grant that was unknown at the proposal, except of the grant's own
 /// epoch, which the regional log knows (R8).
@@ -178,7 +188,7 @@ pub fn listed_record(
 pub fn is_grant_valid(now: Option<&merge::MergedRecord>, known: &[GrantName], granted: &GrantName) -> bool {
     let Some(now) = now else { return true };
     let is_own = |token: &GrantName| token.fencing.epoch == granted.fencing.epoch && token.region == granted.region;
-    let is_running = now.get(granted).is_none_or(attempt::ReplicatedAttempt::is_held);
+    let is_running = now.get(granted).is_none_or(attempt::ReplicatedAttempt::is_in_progress);
     let names_no_other = || now.attempts.iter().all(|one| is_own(&one.token) || known.contains(&one.token));
     now.answer().is_none() && is_running && names_no_other()
 }
@@ -197,6 +207,7 @@ fn merged_answer(
         let granted = GrantName::new(own.token, me);
         let is_same = granted == *token && own.envelope == completion.envelope;
         let is_known = merged.completions().any(|(of, one)| *of == granted && one.envelope == own.envelope);
+        let is_known = is_known || merged.retracted.contains(&(granted, own.envelope));
         if is_same || !(is_known || completion.commit.epoch > own.token.epoch) {
             return None;
         }
@@ -235,5 +246,11 @@ fn as_regional_record(
         flagged: attempt.is_flagged(),
         phase: Phase::Completed { envelopes: vec![completion.envelope], late: false },
     };
-    Some(Record { answer: Some(answer), ..Record::with_attempts(attempt.endpoint.clone(), terms, vec![executed]) })
+    let retraction = |(name, envelope): &(GrantName, _)| Retraction { token: name.fencing, envelope: *envelope };
+    Some(Record {
+        answer: Some(answer),
+        story: merged.story.clone(),
+        retracted: merged.retracted.iter().map(retraction).collect(),
+        ..Record::with_attempts(attempt.endpoint.clone(), terms, vec![executed])
+    })
 }

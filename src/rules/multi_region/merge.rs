@@ -5,12 +5,13 @@
 //! are a set, a grant counts as flagged only if every source that knows says so, and the strongest terms win. Records
 //! join grant by grant. This is commutative, associative and idempotent, so the attempts, the
 //! [winner](MergedRecord::winner) and the [losers](MergedRecord::losers) are the same in every region. Whether a
-//! completion is late is part of its data: the region that recorded it decides that.
+//! completion is late is part of its data: the region that recorded it decides that. A retracted completion counts as a
+//! release of its grant, whether it arrives before its retraction or after it (R23).
 //!
 //! **Dependent on the order of the global log:** when a loser was found, its place in the ledger and the state of its
 //! task ([`conflicts`](super::conflicts)); that a grant in progress in the unreplicated tail of a `global` epoch is
 //! void (`stream_merge`); which grants a full record keeps ([`MergedRecord::merge_attempt`]); when the record last
-//! changed, and so when it expires.
+//! changed, and so when it expires; its story.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,8 @@ use crate::rules::multi_region::attempt::{
 use crate::rules::multi_region::conflicts::Conflict;
 use crate::rules::multi_region::registration::Origin;
 use crate::rules::multi_region::state::DecisionLimits;
-use crate::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
+use crate::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse, Record};
+use crate::rules::reservation::story::Story;
 
 /// The merged record of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +45,10 @@ pub struct MergedRecord {
     pub changed_at: LogTime,
     /// Whether the key got its home by registration.
     pub is_registered: bool,
+    /// What a person needs to settle the key.
+    pub story: Option<Box<Story>>,
+    /// The completions that operators have retracted. Their envelopes stay until the record is removed.
+    pub retracted: BTreeSet<(GrantName, Digest)>,
 }
 
 /// The winning grant, and the response that retries get if it completed.
@@ -71,6 +77,8 @@ impl MergedRecord {
             not_kept: BTreeSet::new(),
             changed_at,
             is_registered: false,
+            story: None,
+            retracted: BTreeSet::new(),
         }
     }
 
@@ -118,9 +126,10 @@ impl MergedRecord {
         let known = self.attempts.get(place).filter(|known| known.token == token).cloned();
         let is_new = known.is_none();
         let mut joined = join_attempts(known.unwrap_or_else(|| attempt.clone()), attempt);
+        drop_retracted(&mut joined, &self.retracted);
         let over = match &mut joined.phase {
             ReplicatedPhase::Completed(completions) => completions.split_off(completions.len().min(limits.envelopes)),
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released => Vec::new(),
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released => Vec::new(),
         };
         let one =
             |completion| ReplicatedAttempt { phase: ReplicatedPhase::Completed(vec![completion]), ..joined.clone() };
@@ -143,7 +152,7 @@ impl MergedRecord {
         let rank = |attempt: &ReplicatedAttempt| match attempt.phase {
             ReplicatedPhase::Released => (0, false),
             ReplicatedPhase::Lapsed => (1, !attempt.is_flagged()),
-            ReplicatedPhase::Held { .. } => (2, !attempt.is_flagged()),
+            ReplicatedPhase::InProgress { .. } => (2, !attempt.is_flagged()),
             ReplicatedPhase::Completed(_) => (3, false),
         };
         let worse = |one: &ReplicatedAttempt, other: &ReplicatedAttempt| {
@@ -167,6 +176,47 @@ impl MergedRecord {
         if self.checkpoint_update.as_ref().is_none_or(|known| known.commit < placed.commit) {
             self.checkpoint_update = Some(placed);
         }
+    }
+
+    /// Joins the retraction of a completion.
+    pub fn merge_retraction(&mut self, retraction: (GrantName, Digest)) {
+        self.retracted.insert(retraction);
+        self.attempts.iter_mut().for_each(|attempt| drop_retracted(attempt, &self.retracted));
+    }
+
+    /// Keeps the newer story if it describes the key as it is now, else the older one if that still does.
+    pub fn merge_story(&mut self, newer: Option<&Story>) {
+        if newer.is_none() && self.story.is_none() {
+            return;
+        }
+        let answer = self.answer().map(|(_, completion)| completion.envelope);
+        let is_open = self.may_be_unfinished() || self.attempts.iter().any(ReplicatedAttempt::may_have_run);
+        let fits = |story: &Story| story.fits(answer, is_open);
+        self.story =
+            newer.filter(|story| fits(story)).cloned().map(Box::new).or(self.story.take().filter(|old| fits(old)));
+    }
+
+    /// The digests of the key's envelopes. A retracted one is missing if its completion never arrived.
+    pub fn envelopes(&self) -> impl Iterator<Item = Digest> {
+        self.completions().map(|(_, one)| one.envelope).chain(self.retracted.iter().map(|(_, envelope)| *envelope))
+    }
+
+    /// Whether anything but the answer of `record`, which is of the grant `answered`, shows that the request was executed or
+    /// may be executing.
+    #[must_use]
+    pub fn has_evidence_beside(&self, answered: &GrantName, record: &Record) -> bool {
+        let envelope = record.answer.map(|answer| answer.envelope);
+        self.completions().any(|(name, one)| name != answered || Some(one.envelope) != envelope)
+            || self.attempts.iter().any(|attempt| attempt.token != *answered && attempt.is_in_progress())
+    }
+
+    /// When the last request began, if the key is held: an attempt has lapsed under `hold`, and no other is running.
+    #[must_use]
+    pub fn held_since(&self) -> Option<LogTime> {
+        let is_held = self.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed)
+            && self.attempts.iter().all(|attempt| !attempt.is_in_progress() && attempt.completions().is_empty())
+            && self.terms()?.on_lapse == OnLapse::Hold;
+        is_held.then(|| self.story.as_ref().map_or(self.changed_at, |story| story.began_at))
     }
 
     /// All completions with their grants.
@@ -203,7 +253,7 @@ impl MergedRecord {
         if let Some((token, completion)) = self.answer() {
             return Some(Winner { token: token.clone(), envelope: Some(completion.envelope) });
         }
-        let in_progress = self.attempts.iter().rev().find(|attempt| attempt.is_held())?;
+        let in_progress = self.attempts.iter().rev().find(|attempt| attempt.is_in_progress())?;
         Some(Winner { token: in_progress.token.clone(), envelope: None })
     }
 
@@ -271,7 +321,7 @@ impl MergedRecord {
             let envelopes = attempt.completions().iter().map(|completion| completion.envelope);
             let lost: BTreeSet<Digest> = envelopes.filter(|one| !won(attempt) || answer != Some(*one)).collect();
             let loses = match &attempt.phase {
-                ReplicatedPhase::Held { .. } => {
+                ReplicatedPhase::InProgress { .. } => {
                     !won(attempt) && (above(attempt) || is_beside(attempt) || !attempt.is_flagged())
                 }
                 ReplicatedPhase::Lapsed => {
@@ -313,8 +363,8 @@ impl MergedRecord {
         let terms = self.terms()?;
         let answer = self.answer().map(|(_, completion)| completion);
         let waits = self.attempts.iter().any(|attempt| match attempt.phase {
-            ReplicatedPhase::Held { .. } if attempt.token.region.is_none() => true,
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed => terms.on_lapse == OnLapse::Hold,
+            ReplicatedPhase::InProgress { .. } if attempt.token.region.is_none() => true,
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed => terms.on_lapse == OnLapse::Hold,
             ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => false,
         });
         let checkpoint = self.checkpoint_update.as_ref().and_then(|update| update.checkpoint.as_ref());
@@ -322,13 +372,25 @@ impl MergedRecord {
             return None;
         }
         let running = self.attempts.iter().map(|attempt| match attempt.phase {
-            ReplicatedPhase::Held { lease_ms, .. } => u64::from(lease_ms),
+            ReplicatedPhase::InProgress { lease_ms, .. } => u64::from(lease_ms),
             ReplicatedPhase::Lapsed | ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => 0,
         });
         let kept_ms = running.fold(terms.retention_ms, u64::max);
         let completed_at = answer.map(|completion| completion.completed_at).unwrap_or_default();
         let key_time = LogTime::from_unix_ms(key_time_ms.unwrap_or_default());
         Some(self.changed_at.max(completed_at).max(key_time).plus_ms(kept_ms))
+    }
+}
+
+/// Removes the retracted completions of a grant. One that has no other was not executed.
+fn drop_retracted(attempt: &mut ReplicatedAttempt, retracted: &BTreeSet<(GrantName, Digest)>) {
+    if let ReplicatedPhase::Completed(completions) = &mut attempt.phase
+        && !retracted.is_empty()
+    {
+        completions.retain(|one| !retracted.contains(&(attempt.token.clone(), one.envelope)));
+        if completions.is_empty() {
+            attempt.phase = ReplicatedPhase::Released;
+        }
     }
 }
 
@@ -358,27 +420,27 @@ fn later_phase(one: ReplicatedPhase, other: ReplicatedPhase) -> ReplicatedPhase 
         }
         (
             ReplicatedPhase::Completed(all),
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released,
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released,
         )
         | (
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released,
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released,
             ReplicatedPhase::Completed(all),
         ) => ReplicatedPhase::Completed(best_per_envelope(all)),
         (
             ReplicatedPhase::Released,
-            ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released,
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed | ReplicatedPhase::Released,
         )
-        | (ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed, ReplicatedPhase::Released) => {
+        | (ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed, ReplicatedPhase::Released) => {
             ReplicatedPhase::Released
         }
-        (ReplicatedPhase::Lapsed, ReplicatedPhase::Held { .. } | ReplicatedPhase::Lapsed)
-        | (ReplicatedPhase::Held { .. }, ReplicatedPhase::Lapsed) => ReplicatedPhase::Lapsed,
+        (ReplicatedPhase::Lapsed, ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed)
+        | (ReplicatedPhase::InProgress { .. }, ReplicatedPhase::Lapsed) => ReplicatedPhase::Lapsed,
         (
-            ReplicatedPhase::Held { lease_ms, lease_revision },
-            ReplicatedPhase::Held { lease_ms: other_ms, lease_revision: other_revision },
+            ReplicatedPhase::InProgress { lease_ms, lease_revision },
+            ReplicatedPhase::InProgress { lease_ms: other_ms, lease_revision: other_revision },
         ) => {
             let (lease_revision, lease_ms) = (lease_revision, lease_ms).max((other_revision, other_ms));
-            ReplicatedPhase::Held { lease_ms, lease_revision }
+            ReplicatedPhase::InProgress { lease_ms, lease_revision }
         }
     }
 }

@@ -24,7 +24,10 @@ pub fn mutation_for(
     let was = |attempt: &record::Attempt| {
         before.and_then(|before| before.attempts.iter().find(|known| known.token == attempt.token))
     };
-    let answered = after.answered_elsewhere || before.is_some_and(|before| before.answer.is_some());
+    let retracted = after.retracted.iter().skip(before.map_or(0, |before| before.retracted.len()));
+    let retracted = Vec::from_iter(retracted.map(|one| (GrantName::new(one.token, &commit.region), one.envelope)));
+    let answered =
+        after.answered_elsewhere || (retracted.is_empty() && before.is_some_and(|before| before.answer.is_some()));
     let changed = after.attempts.iter().filter(|attempt| was(attempt) != Some(*attempt));
     let attempts: Vec<ReplicatedAttempt> = changed
         .map(|attempt| ReplicatedAttempt {
@@ -50,12 +53,15 @@ pub fn mutation_for(
         || before.is_some_and(|before| before.checkpoint_epoch != after.checkpoint_epoch);
     let placed =
         changes_checkpoint.then(|| CheckpointUpdate { commit: commit.clone(), checkpoint: after.checkpoint.clone() });
-    KeyChange { key: key.clone(), attempts, checkpoint_update: placed, is_registered: after.is_registered() }
+    // Most requests complete with the mutation after their grant, and need no story in other regions.
+    let is_grant = attempts.iter().any(|attempt| attempt.flagged.is_some());
+    let (story, is_registered) = (after.story.clone().filter(|_| !is_grant), after.is_registered());
+    KeyChange { key: key.clone(), attempts, checkpoint_update: placed, is_registered, story, retracted }
 }
 
 const fn is_running(attempt: &record::Attempt) -> bool {
     match attempt.phase {
-        record::Phase::Held { .. } => true,
+        record::Phase::InProgress { .. } => true,
         record::Phase::Lapsed | record::Phase::Released | record::Phase::Completed { .. } => false,
     }
 }
@@ -67,15 +73,15 @@ fn replicated_phase(
     completion: impl Fn(Digest) -> Completion,
 ) -> ReplicatedPhase {
     match &attempt.phase {
-        record::Phase::Held { lease_ms, lease_revision } => {
-            ReplicatedPhase::Held { lease_ms: *lease_ms, lease_revision: *lease_revision }
+        record::Phase::InProgress { lease_ms, lease_revision } => {
+            ReplicatedPhase::InProgress { lease_ms: *lease_ms, lease_revision: *lease_revision }
         }
         record::Phase::Lapsed => ReplicatedPhase::Lapsed,
         record::Phase::Released => ReplicatedPhase::Released,
         record::Phase::Completed { envelopes, .. } => {
             let known = was.map_or(&[][..], |was| match &was.phase {
                 record::Phase::Completed { envelopes, .. } => envelopes,
-                record::Phase::Held { .. } | record::Phase::Lapsed | record::Phase::Released => &[],
+                record::Phase::InProgress { .. } | record::Phase::Lapsed | record::Phase::Released => &[],
             });
             ReplicatedPhase::Completed(
                 envelopes.iter().filter(|one| !known.contains(one)).copied().map(completion).collect(),
@@ -122,6 +128,7 @@ mod tests {
             envelope: Digest([envelope; 32]),
             retention_ms: Some(retention_ms),
             answered_elsewhere: false,
+            failure: None,
         }
     }
 
@@ -137,6 +144,7 @@ mod tests {
             nonce: None,
             doubt: Doubt::Lost,
             expected_token: None,
+            request: None,
         }))
     }
 
@@ -172,7 +180,7 @@ mod tests {
     #[test]
     fn a_change_is_replicated_once_with_its_position() {
         let (in_progress, change) = then(None, granted(), 1);
-        assert_eq!(change.attempts[0].phase, ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 });
+        assert_eq!(change.attempts[0].phase, ReplicatedPhase::InProgress { lease_ms: 500, lease_revision: 0 });
         assert_eq!(change.attempts[0].flagged, Some(true));
         assert_eq!((change.attempts[0].token.region.as_ref(), change.checkpoint_update), (None, None));
         let checkpoint = Checkpoint::new("booked".into(), [1].into());

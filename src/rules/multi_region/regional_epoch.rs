@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use crate::base::ids::Epoch;
 use crate::rules::multi_region::attempt::{LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase};
 use crate::rules::multi_region::merge;
+use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::import::{Import, has_progressed, is_extended};
 use crate::rules::reservation::record::{self, Record};
 
@@ -316,11 +317,18 @@ pub fn missing_import(
         .collect();
     let changes_checkpoint = is_newer_checkpoint && !is_known && own.is_some_and(|own| own.checkpoint != checkpoint);
     let is_answer = answered && own.is_some() && !is_known;
-    if attempts.is_empty() && !changes_checkpoint && !is_answer {
+    let retracted = merged.retracted.iter().filter(|(name, _)| name.region.is_none());
+    let retracted =
+        Vec::from_iter(retracted.map(|(name, envelope)| Retraction { token: name.fencing, envelope: *envelope }));
+    let retracts = own.is_some_and(|own| {
+        retracted.iter().any(|one| !own.retracted.contains(one) || (own.answered_elsewhere && !answered))
+    });
+    if attempts.is_empty() && !changes_checkpoint && !is_answer && !retracts {
         return None;
     }
     let (endpoint, terms) = (merged.endpoint()?.clone(), merged.terms()?);
-    Some(Import { endpoint, terms, attempts, checkpoint, is_newer_checkpoint, answered })
+    let story = merged.story.clone().filter(|_| !answered && !attempts.is_empty());
+    Some(Import { endpoint, terms, attempts, checkpoint, is_newer_checkpoint, answered, story, retracted })
 }
 
 /// What a region releases of a key whose merged record was removed, so that the key does not come back; `None` if there
@@ -331,7 +339,7 @@ pub fn missing_import(
 #[must_use]
 pub fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> bool) -> Option<Import> {
     let waits = |attempt: &&record::Attempt| match attempt.phase {
-        record::Phase::Held { .. } | record::Phase::Lapsed => attempt.token.epoch >= Epoch::FIRST,
+        record::Phase::InProgress { .. } | record::Phase::Lapsed => attempt.token.epoch >= Epoch::FIRST,
         record::Phase::Released | record::Phase::Completed { .. } => false,
     };
     let over = own.attempts.iter().filter(waits).filter(|attempt| is_over(attempt.token.epoch));
@@ -341,13 +349,24 @@ pub fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> bool) -> O
         return None;
     }
     let (endpoint, terms) = (own.endpoint.clone(), own.terms);
-    Some(Import { endpoint, terms, attempts, checkpoint: None, is_newer_checkpoint: true, answered: false })
+    Some(Import {
+        endpoint,
+        terms,
+        attempts,
+        checkpoint: None,
+        is_newer_checkpoint: true,
+        answered: false,
+        story: None,
+        retracted: Vec::new(),
+    })
 }
 
 /// A grant in the form of the regional record; `None` if it completed.
 pub(super) fn as_regional_attempt(attempt: &ReplicatedAttempt) -> Option<record::Attempt> {
     let phase = match attempt.phase {
-        ReplicatedPhase::Held { lease_ms, lease_revision } => record::Phase::Held { lease_ms, lease_revision },
+        ReplicatedPhase::InProgress { lease_ms, lease_revision } => {
+            record::Phase::InProgress { lease_ms, lease_revision }
+        }
         ReplicatedPhase::Lapsed => record::Phase::Lapsed,
         ReplicatedPhase::Released => record::Phase::Released,
         ReplicatedPhase::Completed(_) => return None,

@@ -112,7 +112,7 @@ impl KeyFacts {
     #[must_use]
     pub fn new(own: Option<&Record>, merged: Option<&MergedRecord>, key_time_ms: Option<u64>) -> Self {
         let is_owned = |own: &Record| match own.state() {
-            RecordState::Held | RecordState::OutcomeUnknown | RecordState::Completed => true,
+            RecordState::InProgress | RecordState::OutcomeUnknown | RecordState::Completed => true,
             RecordState::Absent | RecordState::Released | RecordState::Lapsed => false,
         };
         Self {

@@ -171,6 +171,9 @@ fn malformed(at: u64, change: &KeyChange, limits: &DecisionLimits) -> Option<Glo
         KeyChange { attempts, .. } if attempts.len() > limits.attempts => "it has more grants than a record can have",
         KeyChange { attempts, .. } if attempts.iter().any(bare) => "a completed grant has no envelope",
         KeyChange { attempts, .. } if attempts.iter().any(nameless) => "only a local grant names its region",
+        KeyChange { retracted, .. } if retracted.len() > limits.attempts => {
+            "it has more retractions than a record can have"
+        }
         KeyChange { attempts, checkpoint_update: None, .. } if attempts.is_empty() => "it changes nothing",
         KeyChange { .. } => return None,
     };
@@ -204,6 +207,7 @@ fn merge<R: RowReader>(
     if !is_other_home && !stream.is_local() {
         record.home = stream.home.clone();
     }
+    change.retracted.iter().filter(|_| !is_other_home).for_each(|one| record.merge_retraction(one.clone()));
     let mut not_kept = Vec::new();
     for attempt in &change.attempts {
         let mut attempt = attempt.clone();
@@ -218,6 +222,7 @@ fn merge<R: RowReader>(
     if let Some(placed) = change.checkpoint_update.as_ref().filter(|_| !is_other_home || stream.is_local()) {
         record.merge_checkpoint(placed.clone());
     }
+    record.merge_story(change.story.as_deref().filter(|_| !is_other_home));
     if before.as_ref() == Some(&record) && not_kept.is_empty() {
         return Ok(());
     }
@@ -241,7 +246,7 @@ fn is_void<R: RowReader>(
     attempt: &ReplicatedAttempt,
 ) -> Result<bool, R::Error> {
     let epoch: Epoch = stream.epoch;
-    if !attempt.is_held() || attempt.token.fencing.epoch != epoch || record.get(&attempt.token).is_some() {
+    if !attempt.is_in_progress() || attempt.token.fencing.epoch != epoch || record.get(&attempt.token).is_some() {
         return Ok(false);
     }
     let is_global = draft.home(&stream.home)?.is_some_and(|home| home.is_wholly_global(epoch));

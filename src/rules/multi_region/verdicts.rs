@@ -1,6 +1,6 @@
 //! Compares an operator's verdict on a key with what its service has reported, in this region or another.
 //!
-//! A verdict stays in force whatever becomes known, because retries may have received it. This module changes no state.
+//! A verdict stays in force whatever becomes known, because retries may have received it. Only an operator corrects it. This module changes no state.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,12 @@ pub fn evidence(own: &Record, merged: Option<&MergedRecord>, home: Option<&Home>
     let completions = completions(own, merged);
     let answering =
         own.history.iter().rposition(|event| [EventKind::Resolved, EventKind::Completed].contains(&event.kind));
-    let mut verdicts = own.history.iter().enumerate().filter(|(_, event)| event.kind == EventKind::Resolved);
+    // A correction has the token of the verdict that it replaces.
+    let is_in_force = |(place, event): &(usize, &HistoryEvent)| {
+        let replaces = |later: &HistoryEvent| later.kind == EventKind::Resolved && later.token == event.token;
+        event.kind == EventKind::Resolved && !own.history.iter().skip(place + 1).any(replaces)
+    };
+    let mut verdicts = own.history.iter().enumerate().filter(is_in_force);
     verdicts.find_map(|(place, &HistoryEvent { token, .. })| {
         let Some(verdict) = own.answer.filter(|_| Some(place) == answering) else {
             let was_released =

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use holdfast_client::fingerprint::{FingerprintError, MAX_MEMBERS, Members, Parameters, Pointer, Selection};
-use holdfast_client::http::{ALL_HEADERS, is_never_stored};
+use holdfast_client::http::{ALL_HEADERS, is_credential, is_never_stored};
 
 use crate::base::limits;
 use crate::base::time::Span;
@@ -78,7 +78,7 @@ impl Contract {
 
     /// Whether this response header is stored.
     pub(crate) fn stores_header(&self, name: &str) -> bool {
-        self.headers.contains(name) || (name != "set-cookie" && self.headers.contains(ALL_HEADERS))
+        self.headers.contains(name) || (!is_credential(name) && self.headers.contains(ALL_HEADERS))
     }
 
     /// Validates a complete document: one in which every field that has a default is set.

@@ -143,7 +143,7 @@ pub struct ResponseFields {
     #[schemars(length(max = limits::MAX_POLICY_STATUSES), inner(regex(pattern = "^[2-5](xx|[0-9][0-9])$")))]
     pub skip_statuses: Option<Vec<String>>,
 
-    /// Headers that are stored and replayed. `*` stands for all that can be, except `set-cookie`
+    /// Headers that are stored and replayed. `*` stands for all that can be, except `set-cookie` and other credentials, such as `authorization` and `x-auth-token`
     #[schemars(length(max = limits::MAX_HEADERS))]
     pub headers: Option<Vec<String>>,
 

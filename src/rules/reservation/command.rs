@@ -2,8 +2,10 @@
 
 use crate::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::base::time::LogTime;
+use crate::rules::reservation::correct::Correction;
 use crate::rules::reservation::presume::Presume;
 use crate::rules::reservation::record::{Checkpoint, GrantTerms};
+use crate::rules::reservation::story::RequestDetails;
 
 /// Whether older epochs may have granted the key, as the leader read it (R6). In a single-region cluster this is
 /// [`Doubt::Settled`], unless the region was restored.
@@ -34,6 +36,8 @@ pub struct Reserve {
     pub doubt: Doubt,
     /// The last token that the proposer read. A grant is a compare-and-set on it.
     pub expected_token: Option<FencingToken>,
+    /// Begins the story of the key. `None` before version 17 of the cluster.
+    pub request: Option<RequestDetails>,
 }
 
 /// Records the outcome of a grant.
@@ -56,6 +60,8 @@ pub struct Complete {
     /// Whether the merged record has a completion of the key. This one is then late, even if the regional record has
     /// none. Always `false` in a single-region cluster.
     pub answered_elsewhere: bool,
+    /// The cause, if the response is a failure whose work may have happened. From version 17 of the cluster.
+    pub failure: Option<Box<str>>,
 }
 
 /// An operator's verdict on a key.
@@ -96,6 +102,8 @@ pub enum CommandKind {
         token: FencingToken,
         /// The new lease in milliseconds.
         lease_ms: u32,
+        /// Why the attempt has ended without an outcome, if it has. From version 17 of the cluster.
+        cause: Option<Box<str>>,
     },
     /// Stores a checkpoint.
     Checkpoint {
@@ -140,6 +148,8 @@ pub enum CommandKind {
     },
     /// Records a grant that an ended epoch may have made. From version 13 of the cluster.
     Presume(Box<Presume>),
+    /// Replaces a stored failure or a verdict. From version 17 of the cluster.
+    Correct(Box<Correction>),
 }
 
 impl CommandKind {
@@ -149,6 +159,7 @@ impl CommandKind {
         match self {
             Self::Reserve(_) | Self::Claim { .. } => None,
             Self::Complete(complete) => Some(complete.token),
+            Self::Correct(correction) => Some(correction.attempt.token),
             Self::Presume(presume) => Some(FencingToken::presumed(presume.epoch)),
             Self::Release { token }
             | Self::Extend { token, .. }

@@ -2,7 +2,7 @@
 //!
 //! The first that applies:
 //!
-//! 1. the token has this envelope already: `Repeated`, and nothing changes
+//! 1. the token has this envelope already, or had it until an operator retracted it: `Repeated`, and nothing changes
 //! 2. the token has the maximum number of envelopes: `Late`, and nothing changes. The envelope is not stored, so a
 //!    caller that reports ever new ones cannot displace the history
 //! 3. the key is answered, the record does not have the token, and it has the maximum number of grants: `Late`, and
@@ -18,9 +18,11 @@ use crate::base::ids::{Digest, FencingToken};
 use crate::base::limits;
 use crate::base::time::LogTime;
 use crate::rules::reservation::command::{Complete, KeyContext};
+use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::record::{Attempt, EventKind, Phase, Record, StoredAnswer};
 use crate::rules::reservation::reply::{CompletionResult, KeyDecision, KeyReply};
 use crate::rules::reservation::settle::state_of;
+use crate::rules::reservation::story::{Ending, Story};
 
 /// Records an outcome. The first known completion is the answer; later ones are evidence.
 pub(super) fn complete(record: Option<&Record>, complete: &Complete, context: &KeyContext) -> KeyDecision {
@@ -40,7 +42,7 @@ pub(super) fn complete(record: Option<&Record>, complete: &Complete, context: &K
     };
     match &mut attempt.phase {
         Phase::Completed { envelopes, .. } => envelopes.push(complete.envelope),
-        Phase::Held { .. } | Phase::Lapsed | Phase::Released => {
+        Phase::InProgress { .. } | Phase::Lapsed | Phase::Released => {
             attempt.phase = Phase::Completed { envelopes: vec![complete.envelope], late: is_late };
         }
     }
@@ -53,6 +55,10 @@ pub(super) fn complete(record: Option<&Record>, complete: &Complete, context: &K
     } else {
         next.add_event(context.now, EventKind::Completed, complete.token, "");
         let expires_at = set_answer(&mut next, complete.token, complete.envelope, retention_ms, context);
+        next.story = complete.failure.clone().map(|cause| {
+            let (began_at, ending) = (next.began_at().unwrap_or(context.now), Ending::Failure(complete.envelope));
+            Box::new(Story { began_at, cause, ending, ..Story::default() })
+        });
         (CompletionResult::Answer, expires_at)
     };
     let reply = KeyReply::Completed { recorded, expires_at };
@@ -61,6 +67,10 @@ pub(super) fn complete(record: Option<&Record>, complete: &Complete, context: &K
 
 /// The reply to a completion that adds nothing to the record.
 fn reply_without_change(record: &Record, complete: &Complete) -> Option<KeyReply> {
+    if record.retracted.contains(&Retraction { token: complete.token, envelope: complete.envelope }) {
+        let expires_at = record.expires_at().unwrap_or_default();
+        return Some(KeyReply::Completed { recorded: CompletionResult::Repeated, expires_at });
+    }
     let expires_at = record.expires_at().filter(|_| record.is_answered())?;
     let Some(attempt) = record.attempts.iter().find(|attempt| attempt.token == complete.token) else {
         let full = record.attempts.len() >= limits::MAX_ATTEMPTS;
@@ -71,7 +81,7 @@ fn reply_without_change(record: &Record, complete: &Complete) -> Option<KeyReply
         Phase::Completed { envelopes, .. } if envelopes.len() >= limits::MAX_ENVELOPES_PER_TOKEN => {
             CompletionResult::Late
         }
-        Phase::Held { .. } | Phase::Lapsed | Phase::Released | Phase::Completed { .. } => return None,
+        Phase::InProgress { .. } | Phase::Lapsed | Phase::Released | Phase::Completed { .. } => return None,
     };
     Some(KeyReply::Completed { recorded, expires_at })
 }
@@ -103,7 +113,7 @@ pub(super) fn mark_answered_elsewhere(record: &mut Record, retention_ms: u64, co
 /// The retention in milliseconds, or the longest lease that may still run, if that is longer.
 fn retention_past_leases(record: &Record, retention_ms: u64) -> u64 {
     let running = record.attempts.iter().map(|attempt| match attempt.phase {
-        Phase::Held { lease_ms, .. } => u64::from(lease_ms),
+        Phase::InProgress { lease_ms, .. } => u64::from(lease_ms),
         Phase::Lapsed | Phase::Released | Phase::Completed { .. } => 0,
     });
     running.fold(retention_ms, u64::max)
@@ -164,6 +174,7 @@ mod tests {
             envelope: Digest([u8::try_from(sequence).unwrap(); 32]),
             retention_ms: None,
             answered_elsewhere: false,
+            failure: None,
         }
     }
 

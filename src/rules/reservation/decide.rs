@@ -6,7 +6,8 @@ use crate::base::limits;
 use crate::rules::reservation::command::{CommandKind, Doubt, KeyCommand, KeyContext, Reserve};
 use crate::rules::reservation::record::{Attempt, Checkpoint, EventKind, OnLapse, Phase, Record};
 use crate::rules::reservation::reply::{Grant, KeyDecision, KeyReply, Limit};
-use crate::rules::reservation::{complete, invariants, presume, settle};
+use crate::rules::reservation::story::Story;
+use crate::rules::reservation::{complete, correct, invariants, presume, settle};
 
 /// Decides a command from the key's record and the entry's context alone, so every replica gets the same result at any
 /// time.
@@ -20,11 +21,13 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
     if context.open_epoch != Some(command.epoch) || is_succeeded {
         return void_epoch(record, command, context);
     }
-    let decision = match &command.kind {
+    let mut decision = match &command.kind {
         CommandKind::Reserve(reserve) => decide_reserve(record, reserve, context),
         CommandKind::Complete(complete) => complete::complete(record, complete, context),
         CommandKind::Release { token } => settle::release(record, *token, context),
-        CommandKind::Extend { token, lease_ms } => settle::extend(record, *token, *lease_ms, context),
+        CommandKind::Extend { token, lease_ms, cause } => {
+            settle::extend(record, *token, *lease_ms, cause.as_deref(), context)
+        }
         CommandKind::Checkpoint { token, checkpoint } => settle::checkpoint(record, *token, checkpoint, context),
         CommandKind::Claim { scope, nonce, lease_ms, worker } => {
             settle::claim(record, *scope, nonce.as_ref(), *lease_ms, worker, context)
@@ -35,7 +38,9 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         CommandKind::Lapse { token, lease_revision } => settle::lapse(record, *token, *lease_revision, context),
         CommandKind::Void { token } => settle::void(record, *token, context),
         CommandKind::Presume(presumed) => presume::presume(record, presumed, context),
+        CommandKind::Correct(correction) => correct::correct(record, correction, context),
     };
+    decision.record.iter_mut().for_each(Record::end_story);
     invariants::assert_decision(record, &decision, context);
     decision
 }
@@ -55,7 +60,8 @@ fn void_epoch(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
 /// 1. completed: `Mismatch` or `Replay`; `Raced` if the response is another region's, which the proposer has to read
 /// 2. key epoch later than the open one: `Superseded`; a `local` key is granted whatever its key epoch is
 /// 3. absent and at or below the endpoint's horizon: `Expired`
-/// 4. in progress: `Mismatch`, else the same grant for the same nonce, else `InProgress`
+/// 4. in progress: `Mismatch`, else the same grant for the same nonce, else `InProgress`. Under `hold` it is
+///    `OutcomeUnknown` once the attempt has lost its connection, because waiting cannot help then
 /// 5. lapsed under `hold`: `OutcomeUnknown`, or `Mismatch` if a grant of the key is presumed
 /// 6. lapsed under `regrant`, or released with a checkpoint: `Mismatch` (a request that may have been executed, even in
 ///    part, stays bound to its key)
@@ -146,14 +152,17 @@ fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> 
         Comparison::OtherMethod(method) => Some(KeyReply::OtherMethod(method)),
     };
     match &current.phase {
-        Phase::Held { .. } if differs.is_some() => differs,
-        Phase::Held { .. } if reserve.nonce.is_some() && current.nonce == reserve.nonce => {
+        Phase::InProgress { .. } if differs.is_some() => differs,
+        Phase::InProgress { .. } if reserve.nonce.is_some() && current.nonce == reserve.nonce => {
             // Beside an imported grant there may be later grants that may have been executed.
             let is_only = may_have_executed(record).all(|attempt| attempt.token == current.token);
             let flagged = current.flagged || reserve.doubt != Doubt::Settled || !is_only;
             same_grant(record, current, flagged).map(|grant| KeyReply::Granted(Box::new(grant)))
         }
-        Phase::Held { .. } => Some(KeyReply::InProgress),
+        Phase::InProgress { .. } if is_as_good_as_held(record, current) => {
+            Some(KeyReply::OutcomeUnknown { attempt: current.number, checkpoint: record.checkpoint.clone() })
+        }
+        Phase::InProgress { .. } => Some(KeyReply::InProgress),
         Phase::Lapsed | Phase::Completed { .. } => match record.terms.on_lapse {
             OnLapse::Hold if differs.is_some() && is_presumed => differs,
             OnLapse::Hold => {
@@ -165,10 +174,19 @@ fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> 
     }
 }
 
+/// Whether a key in progress will be held when its lease ends. A saga's is not: its retry resumes it. A claim, which is
+/// flagged, keeps the cause of the attempt before it, so that cause does not say that the claim has ended.
+fn is_as_good_as_held(record: &Record, running: &Attempt) -> bool {
+    record.terms.on_lapse == OnLapse::Hold
+        && !running.flagged
+        && record.story.as_deref().is_some_and(Story::is_disconnected)
+        && record.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.saga_stage.is_none())
+}
+
 /// The grants of the key that may have been executed.
 pub(super) fn may_have_executed(record: &Record) -> impl Iterator<Item = &Attempt> {
     record.attempts.iter().filter(|attempt| match attempt.phase {
-        Phase::Held { .. } | Phase::Lapsed | Phase::Completed { .. } => true,
+        Phase::InProgress { .. } | Phase::Lapsed | Phase::Completed { .. } => true,
         Phase::Released => false,
     })
 }
@@ -176,7 +194,7 @@ pub(super) fn may_have_executed(record: &Record) -> impl Iterator<Item = &Attemp
 /// Repeats a grant in progress, for a request with the same nonce.
 pub(super) fn same_grant(record: &Record, attempt: &Attempt, flagged: bool) -> Option<Grant> {
     match attempt.phase {
-        Phase::Held { lease_ms, lease_revision } => Some(Grant {
+        Phase::InProgress { lease_ms, lease_revision } => Some(Grant {
             token: attempt.token,
             lease_ms,
             lease_revision,
@@ -205,7 +223,7 @@ fn grant(record: Option<&Record>, reserve: &Reserve, context: &KeyContext) -> Ke
         fingerprint: reserve.fingerprint.clone(),
         nonce: reserve.nonce.clone(),
         flagged,
-        phase: Phase::Held { lease_ms: reserve.terms.lease_ms, lease_revision: 0 },
+        phase: Phase::InProgress { lease_ms: reserve.terms.lease_ms, lease_revision: 0 },
     };
     let mut next = match record {
         Some(record) => record.clone(),
@@ -213,6 +231,8 @@ fn grant(record: Option<&Record>, reserve: &Reserve, context: &KeyContext) -> Ke
     };
     next.endpoint = reserve.endpoint.clone();
     next.terms = record.map_or(reserve.terms, |record| reserve.terms.at_least(record.terms));
+    next.story =
+        reserve.request.clone().map(|request| Box::new(Story { began_at: context.now, request, ..Story::default() }));
     let granted = add_attempt(&mut next, attempt, EventKind::Granted, "", context);
     KeyDecision::changed(KeyReply::Granted(Box::new(granted)), next)
 }
@@ -237,7 +257,7 @@ pub(super) fn add_attempt(
 ) -> Grant {
     let checkpoint: Option<Checkpoint> = record.checkpoint.clone();
     let (lease_ms, lease_revision) = match attempt.phase {
-        Phase::Held { lease_ms, lease_revision } => (lease_ms, lease_revision),
+        Phase::InProgress { lease_ms, lease_revision } => (lease_ms, lease_revision),
         Phase::Lapsed | Phase::Released | Phase::Completed { .. } => (record.terms.lease_ms, 0),
     };
     let granted = Grant {
@@ -254,7 +274,7 @@ pub(super) fn add_attempt(
         policy_revision: record.terms.policy_revision,
     };
     record.attempts.retain(|earlier| match earlier.phase {
-        Phase::Held { .. } | Phase::Lapsed | Phase::Completed { .. } => true,
+        Phase::InProgress { .. } | Phase::Lapsed | Phase::Completed { .. } => true,
         Phase::Released => false,
     });
     record.idle_expires_at = None;

@@ -12,9 +12,11 @@ use crate::base::ids::EndpointName;
 use crate::base::limits;
 use crate::rules::reservation::command::KeyContext;
 use crate::rules::reservation::complete::mark_answered_elsewhere;
+use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::invariants;
 use crate::rules::reservation::record::{Attempt, Checkpoint, GrantTerms, Phase, Record};
 use crate::rules::reservation::settle::set_idle_expiry;
+use crate::rules::reservation::story::Story;
 
 /// The data that a region imports for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +33,10 @@ pub struct Import {
     pub is_newer_checkpoint: bool,
     /// Whether the key is answered.
     pub answered: bool,
+    /// The story of the key, if it has no answer.
+    pub story: Option<Box<Story>>,
+    /// All completions that operators have retracted.
+    pub retracted: Vec<Retraction>,
 }
 
 /// Returns the new regional record. `None` if the import adds nothing to it.
@@ -40,6 +46,7 @@ pub struct Import {
 ///   answered. It can be claimed or resolved here, and the next grant is flagged.
 /// * A released grant that it does not have is ignored, unless it left a checkpoint for the next one. So is an answered
 ///   key without a regional record.
+/// * A retracted completion no longer counts. If the key has no other, it is no longer answered (R23).
 #[must_use]
 pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) -> Option<Record> {
     let mut next = record.cloned().unwrap_or_else(|| {
@@ -48,8 +55,9 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
     // The region may have stored a checkpoint of its own since the merged record was read. Then that one is newer.
     let is_older = record.is_none_or(|record| context.open_epoch.is_some_and(|open| record.checkpoint_epoch < open));
     let is_newer_checkpoint = import.is_newer_checkpoint && is_older;
-    let is_answer = import.answered && record.is_some_and(|record| !record.is_answered());
-    let mut changed = is_answer;
+    let mut changed = record.is_some() && retract(&mut next, import);
+    let is_answer = import.answered && record.is_some() && !next.is_answered();
+    changed |= is_answer;
     let leaves = record.is_none() && import.checkpoint.is_some();
     for attempt in &import.attempts {
         let takes = !import.answered && !next.is_answered() && has_room(&next);
@@ -84,9 +92,18 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
         mark_answered_elsewhere(&mut next, retention_ms, context);
     } else if !next.is_answered() {
         set_idle_expiry(&mut next, context);
+        next.story = import.story.clone().or(next.story);
     }
+    next.end_story();
     invariants::assert_change(record, &next);
     Some(next)
+}
+
+/// Applies the retractions of an import. Returns whether that changes the record.
+fn retract(record: &mut Record, import: &Import) -> bool {
+    let is_reopened = record.answered_elsewhere && !import.answered && !import.retracted.is_empty();
+    record.answered_elsewhere &= !is_reopened;
+    import.retracted.iter().fold(is_reopened, |changed, retraction| record.retract(*retraction) || changed)
 }
 
 /// Whether another grant fits. One place is left for a completion, so that every change of a record fits into one
@@ -99,7 +116,7 @@ const fn has_room(record: &Record) -> bool {
 /// `Void` cannot revoke it.
 fn with_new_lease(phase: &Phase) -> Phase {
     let mut phase = phase.clone();
-    if let Phase::Held { lease_revision, .. } = &mut phase {
+    if let Phase::InProgress { lease_revision, .. } = &mut phase {
         *lease_revision = lease_revision.saturating_add(1);
     }
     phase
@@ -109,12 +126,13 @@ fn with_new_lease(phase: &Phase) -> Phase {
 /// effect, and no shorter than either.
 fn extended_lease(known: &Phase, phase: &Phase) -> Phase {
     match (known, phase) {
-        (Phase::Held { lease_ms: known_ms, lease_revision: known }, Phase::Held { lease_ms, lease_revision }) => {
-            Phase::Held {
-                lease_ms: *lease_ms.max(known_ms),
-                lease_revision: *lease_revision.max(&known.saturating_add(1)),
-            }
-        }
+        (
+            Phase::InProgress { lease_ms: known_ms, lease_revision: known },
+            Phase::InProgress { lease_ms, lease_revision },
+        ) => Phase::InProgress {
+            lease_ms: *lease_ms.max(known_ms),
+            lease_revision: *lease_revision.max(&known.saturating_add(1)),
+        },
         (_, phase) => phase.clone(),
     }
 }
@@ -124,9 +142,10 @@ fn extended_lease(known: &Phase, phase: &Phase) -> Phase {
 #[must_use]
 pub const fn is_extended(known: &Attempt, attempt: &Attempt) -> bool {
     match (&known.phase, &attempt.phase) {
-        (Phase::Held { lease_ms: known_ms, lease_revision: known }, Phase::Held { lease_ms, lease_revision }) => {
-            *lease_revision > *known || *lease_revision == *known && *lease_ms > *known_ms
-        }
+        (
+            Phase::InProgress { lease_ms: known_ms, lease_revision: known },
+            Phase::InProgress { lease_ms, lease_revision },
+        ) => *lease_revision > *known || *lease_revision == *known && *lease_ms > *known_ms,
         _ => false,
     }
 }
@@ -140,15 +159,15 @@ pub const fn has_progressed(known: Option<&Attempt>, attempt: &Attempt) -> bool 
         None => None,
     };
     match (known, &attempt.phase) {
-        (None, Phase::Held { .. } | Phase::Lapsed)
-        | (Some(Phase::Held { .. }), Phase::Lapsed | Phase::Released)
+        (None, Phase::InProgress { .. } | Phase::Lapsed)
+        | (Some(Phase::InProgress { .. }), Phase::Lapsed | Phase::Released)
         | (Some(Phase::Lapsed), Phase::Released) => true,
         (None, Phase::Released | Phase::Completed { .. })
-        | (Some(Phase::Held { .. }), Phase::Held { .. } | Phase::Completed { .. })
-        | (Some(Phase::Lapsed), Phase::Held { .. } | Phase::Lapsed | Phase::Completed { .. })
+        | (Some(Phase::InProgress { .. }), Phase::InProgress { .. } | Phase::Completed { .. })
+        | (Some(Phase::Lapsed), Phase::InProgress { .. } | Phase::Lapsed | Phase::Completed { .. })
         | (
             Some(Phase::Released | Phase::Completed { .. }),
-            Phase::Held { .. } | Phase::Lapsed | Phase::Released | Phase::Completed { .. },
+            Phase::InProgress { .. } | Phase::Lapsed | Phase::Released | Phase::Completed { .. },
         ) => false,
     }
 }
@@ -162,7 +181,7 @@ mod tests {
     use crate::rules::reservation::record::{OnLapse, RecordState, StoredAnswer};
     use crate::rules::reservation::{CommandKind, KeyCommand, KeyReply, decide};
 
-    const IN_PROGRESS: Phase = Phase::Held { lease_ms: 500, lease_revision: 2 };
+    const IN_PROGRESS: Phase = Phase::InProgress { lease_ms: 500, lease_revision: 2 };
 
     fn attempt(epoch: u64, sequence: u64, phase: Phase) -> Attempt {
         Attempt {
@@ -183,6 +202,8 @@ mod tests {
             checkpoint: Some(Checkpoint::new("booked".into(), [1].into())),
             is_newer_checkpoint: true,
             answered: false,
+            story: None,
+            retracted: Vec::new(),
         }
     }
 
@@ -199,7 +220,7 @@ mod tests {
     #[test]
     fn an_imported_grant_lapses_like_any_other() {
         let record = import(None, &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(2)).unwrap();
-        assert_eq!(record.state(), RecordState::Held);
+        assert_eq!(record.state(), RecordState::InProgress);
         assert_eq!(record.checkpoint.as_ref().map(|checkpoint| &*checkpoint.name), Some("booked"));
         let lapse = CommandKind::Lapse { token: attempt(1, 7, IN_PROGRESS).token, lease_revision: 3 };
         let lapsed = decide(Some(&record), &KeyCommand { epoch: Epoch(2), kind: lapse }, &context(2));
@@ -221,6 +242,7 @@ mod tests {
                 terms: record.terms,
                 expected_token: record.last_token(),
                 doubt: Doubt::Settled,
+                request: None,
             };
             let command = KeyCommand { epoch: Epoch(3), kind: CommandKind::Reserve(Box::new(reserve)) };
             let reply = decide(Some(&record), &command, &context(3)).reply;
@@ -280,7 +302,7 @@ mod tests {
             import(None, &of(vec![attempt(1, 7, IN_PROGRESS), attempt(2, 1, IN_PROGRESS)]), &context(3)).unwrap();
         for token in [attempt(2, 1, IN_PROGRESS).token, attempt(1, 7, IN_PROGRESS).token] {
             let holding = record.active_grant().unwrap();
-            assert_eq!((holding.token, record.state()), (token, RecordState::Held));
+            assert_eq!((holding.token, record.state()), (token, RecordState::InProgress));
             let lapse = CommandKind::Lapse { token, lease_revision: holding.lease_revision };
             record = decide(Some(&record), &KeyCommand { epoch: Epoch(3), kind: lapse }, &context(3)).record.unwrap();
         }

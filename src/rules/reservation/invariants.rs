@@ -2,7 +2,8 @@
 //! with assertions also panic where the change is decided, so that no test overlooks it.
 
 use crate::rules::reservation::command::KeyContext;
-use crate::rules::reservation::record::{Phase, Record};
+use crate::rules::reservation::correct::Retraction;
+use crate::rules::reservation::record::{Phase, Record, StoredAnswer};
 use crate::rules::reservation::reply::{KeyDecision, KeyReply};
 
 /// The statement of an invariant that does not hold.
@@ -43,10 +44,15 @@ pub fn check_change(before: Option<&Record>, after: &Record) -> Result<(), Invar
         "the answer is a completion of an attempt",
     )?;
     let Some(before) = before else { return Ok(()) };
+    let is_retracted = match before.answer {
+        Some(StoredAnswer { token, envelope, .. }) => after.retracted.contains(&Retraction { token, envelope }),
+        None => !after.retracted.is_empty(),
+    };
     require(
-        !before.is_answered() || (after.is_answered() && after.answer == before.answer),
+        !before.is_answered() || is_retracted || (after.is_answered() && after.answer == before.answer),
         "an answer never changes",
     )?;
+    require(after.retracted.starts_with(&before.retracted), "a retraction stays")?;
     let mut executed = before.attempts.iter().filter(|attempt| attempt.phase != Phase::Released);
     require(
         executed.all(|attempt| after.attempts.iter().any(|kept| kept.token == attempt.token)),

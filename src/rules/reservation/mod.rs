@@ -2,8 +2,9 @@
 //!
 //! Reading order: [`record`] (the stored state), [`command`] (the commands), [`reply`] (the replies),
 //! [`decide`](mod@decide) (Reserve and its precedence), [`complete`] (records outcomes), [`settle`] (ends, extends or
-//! takes over grants), [`import`] (adds grants of other regions), [`presume`] (adds one that they may have made),
+//! takes over grants), [`correct`] (replaces a failure or a verdict), [`import`] (adds grants of other regions), [`presume`] (adds one that they may have made),
 //! [`sweep`] (decides when a record is removed), [`summary`] (what lists show of a record),
+//! [`story`] (what a person needs to settle a key), [`held`] (counts held keys),
 //! [`saga_stage`] (the order of a saga's checkpoints), [`invariants`] (what every change of a record keeps).
 //!
 //! Deliberately absent: clocks, randomness, storage, logging. Time and positions come from the log entry; a refusal is
@@ -11,7 +12,9 @@
 
 pub mod command;
 pub mod complete;
+pub mod correct;
 pub mod decide;
+pub mod held;
 pub mod import;
 pub mod invariants;
 pub mod presume;
@@ -19,6 +22,7 @@ pub mod record;
 pub mod reply;
 pub mod saga_stage;
 pub mod settle;
+pub mod story;
 pub mod summary;
 pub mod sweep;
 

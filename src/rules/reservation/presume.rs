@@ -78,7 +78,7 @@ pub(super) fn presume(record: Option<&Record>, presume: &Presume, context: &KeyC
     let number = next.attempts.iter().take(place).next_back().map_or(1, |before| before.number.saturating_add(1));
     let is_free = next.state().is_free();
     // As in an import the lease is not the first, so `Void` cannot revoke the grant.
-    let in_progress = Phase::Held { lease_ms: intent.terms.lease_ms, lease_revision: 1 };
+    let in_progress = Phase::InProgress { lease_ms: intent.terms.lease_ms, lease_revision: 1 };
     let phase = if *may_run && is_free { in_progress } else { Phase::Lapsed };
     let fingerprint = intent.fingerprint.clone();
     next.attempts.insert(place, Attempt { token, number, fingerprint, nonce: None, flagged: false, phase });

@@ -6,7 +6,9 @@ use crate::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, H
 use crate::base::limits;
 use crate::base::time::LogTime;
 use crate::rules::reservation::command::{ClaimScope, KeyContext};
+use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::saga_stage::SagaStage;
+use crate::rules::reservation::story::{SILENCE, Story};
 
 /// The terms that a key was granted under. Later changes of the policy do not affect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +48,8 @@ impl GrantTerms {
 /// The phase of a grant. Merging keeps the later one in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// In progress (not a held key, whose outcome is unknown): the grant may be executing.
-    Held {
+    /// In progress: the grant may be executing.
+    InProgress {
         /// The lease in milliseconds, counted by the leader of the region.
         lease_ms: u32,
         /// The number of the lease: 0 at first, increased by each Extend, so that the lapse of an older lease has no
@@ -235,6 +237,10 @@ pub struct Record {
     pub envelope_bytes: u64,
     /// The home of an untagged key in a multi-region cluster, from version 12 on.
     pub home: Option<StoredHome>,
+    /// What a person needs to settle the key.
+    pub story: Option<Box<Story>>,
+    /// The completions that operators have retracted. Their envelopes stay until the record is removed.
+    pub retracted: Vec<Retraction>,
 }
 
 /// The state of a key.
@@ -242,8 +248,8 @@ pub struct Record {
 pub enum RecordState {
     /// No record.
     Absent,
-    /// In progress (not a held key, whose outcome is unknown): granted, and the lease is running.
-    Held,
+    /// In progress: granted, and the lease is running.
+    InProgress,
     /// The lease expired under `on_lapse = "regrant"`.
     Lapsed,
     /// The lease expired under `on_lapse = "hold"`.
@@ -260,7 +266,7 @@ impl RecordState {
     pub const fn is_free(self) -> bool {
         match self {
             Self::Absent | Self::Released => true,
-            Self::Held | Self::Lapsed | Self::OutcomeUnknown | Self::Completed => false,
+            Self::InProgress | Self::Lapsed | Self::OutcomeUnknown | Self::Completed => false,
         }
     }
 }
@@ -294,6 +300,8 @@ impl Record {
             checkpoint_epoch: Epoch::FIRST,
             envelope_bytes: 0,
             home: None,
+            story: None,
+            retracted: Vec::new(),
         }
     }
 
@@ -362,7 +370,7 @@ impl Record {
     #[must_use]
     pub fn current_attempt(&self) -> Option<&Attempt> {
         let last = |is: fn(&Phase) -> bool| self.attempts.iter().rev().find(|attempt| is(&attempt.phase));
-        last(|phase| matches!(phase, Phase::Held { .. }))
+        last(|phase| matches!(phase, Phase::InProgress { .. }))
             .or_else(|| last(|phase| !matches!(phase, Phase::Released)))
             .or(self.last())
     }
@@ -381,7 +389,7 @@ impl Record {
         }
         match self.current_attempt().map(|attempt| &attempt.phase) {
             None => RecordState::Absent,
-            Some(Phase::Held { .. }) => RecordState::Held,
+            Some(Phase::InProgress { .. }) => RecordState::InProgress,
             Some(Phase::Released) => RecordState::Released,
             Some(Phase::Lapsed | Phase::Completed { .. }) => match self.terms.on_lapse {
                 OnLapse::Regrant => RecordState::Lapsed,
@@ -397,7 +405,7 @@ impl Record {
             RecordState::OutcomeUnknown => Some(ClaimScope::OutcomeUnknown),
             RecordState::Lapsed => Some(ClaimScope::Lapsed),
             RecordState::Released if self.checkpoint.is_some() => Some(ClaimScope::Unfinished),
-            RecordState::Absent | RecordState::Held | RecordState::Released | RecordState::Completed => None,
+            RecordState::Absent | RecordState::InProgress | RecordState::Released | RecordState::Completed => None,
         }
     }
 
@@ -429,7 +437,7 @@ impl Record {
             return None;
         }
         match self.current_attempt()? {
-            Attempt { token, phase: Phase::Held { lease_ms, lease_revision }, .. } => {
+            Attempt { token, phase: Phase::InProgress { lease_ms, lease_revision }, .. } => {
                 Some(ActiveGrant { token: *token, lease_ms: *lease_ms, lease_revision: *lease_revision })
             }
             Attempt { phase: Phase::Lapsed | Phase::Released | Phase::Completed { .. }, .. } => None,
@@ -448,9 +456,43 @@ impl Record {
             .iter()
             .flat_map(|attempt| match &attempt.phase {
                 Phase::Completed { envelopes, .. } => envelopes.as_slice(),
-                Phase::Held { .. } | Phase::Lapsed | Phase::Released => &[],
+                Phase::InProgress { .. } | Phase::Lapsed | Phase::Released => &[],
             })
             .copied()
+            .chain(self.retracted.iter().map(|retraction| retraction.envelope))
+    }
+
+    /// When the last request began. `None` if only another region knows that.
+    #[must_use]
+    pub fn began_at(&self) -> Option<LogTime> {
+        let is_start = |event: &&HistoryEvent| event.kind == EventKind::Granted;
+        let by_history = || self.history.iter().rfind(is_start).or(self.history.first()).map(|event| event.at);
+        self.story.as_ref().map(|story| story.began_at).or_else(by_history)
+    }
+
+    /// Why the last attempt has no outcome, or has failed. `None` if it has neither lapsed nor reported a cause.
+    #[must_use]
+    pub fn cause(&self) -> Option<&str> {
+        let reported = self.story.as_deref().map(|story| &*story.cause).filter(|cause| !cause.is_empty());
+        reported.or(matches!(self.state(), RecordState::Lapsed | RecordState::OutcomeUnknown).then_some(SILENCE))
+    }
+
+    /// Whether the answer is a failure that the service has stored.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.story.as_deref().is_some_and(Story::is_failure)
+    }
+
+    /// Whether the last event that has given the key an outcome or a grant is an operator's verdict.
+    pub(crate) fn is_decided_by_verdict(&self) -> bool {
+        let decides = |kind: &EventKind| [EventKind::Granted, EventKind::Completed, EventKind::Resolved].contains(kind);
+        self.history.iter().map(|event| event.kind).rfind(decides) == Some(EventKind::Resolved)
+    }
+
+    /// Removes a story that no longer describes the key, and with it the path of its request.
+    pub(super) fn end_story(&mut self) {
+        let (answer, is_open) = (self.answer.map(|answer| answer.envelope), !self.is_answered() && self.is_bound());
+        self.story.take_if(|story| !story.fits(answer, is_open));
     }
 
     /// Adds an event to the history, and drops the oldest one beyond the limit.

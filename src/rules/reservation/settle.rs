@@ -24,6 +24,7 @@ use crate::rules::reservation::complete::{expiry, set_answer};
 use crate::rules::reservation::decide::{add_attempt, may_have_executed, next_number, next_token, same_grant};
 use crate::rules::reservation::record::{Attempt, Checkpoint, EventKind, Phase, Record, RecordState};
 use crate::rules::reservation::reply::{KeyDecision, KeyReply, Limit};
+use crate::rules::reservation::story::{Ending, RequestDetails, Story};
 
 /// The operator, and the reason of the decision.
 pub(super) struct OperatorSignature<'a> {
@@ -61,10 +62,10 @@ pub(super) fn release(record: Option<&Record>, token: FencingToken, context: &Ke
     let attempt = record.attempts.iter().find(|attempt| attempt.token == token);
     match attempt.map(|attempt| &attempt.phase) {
         Some(Phase::Released) => KeyDecision::unchanged(KeyReply::Released),
-        Some(Phase::Held { .. } | Phase::Lapsed) if is_current => {
+        Some(Phase::InProgress { .. } | Phase::Lapsed) if is_current => {
             KeyDecision::changed(KeyReply::Released, release_grant(record, token, EventKind::Released, context))
         }
-        Some(Phase::Held { .. } | Phase::Lapsed | Phase::Completed { .. }) | None => stale,
+        Some(Phase::InProgress { .. } | Phase::Lapsed | Phase::Completed { .. }) | None => stale,
     }
 }
 
@@ -82,19 +83,29 @@ pub(super) fn set_idle_expiry(record: &mut Record, context: &KeyContext) {
     record.idle_expires_at = match record.state() {
         _ if record.checkpoint.as_ref().is_some_and(Checkpoint::is_kept) => None,
         RecordState::Released | RecordState::Lapsed => Some(expiry(record.terms.retention_ms, context)),
-        RecordState::Absent | RecordState::Held | RecordState::OutcomeUnknown | RecordState::Completed => None,
+        RecordState::Absent | RecordState::InProgress | RecordState::OutcomeUnknown | RecordState::Completed => None,
     };
 }
 
-/// Restarts the running grant's lease.
-pub(super) fn extend(record: Option<&Record>, token: FencingToken, lease_ms: u32, context: &KeyContext) -> KeyDecision {
+/// Restarts the running grant's lease, and records why its attempt has ended, if it has.
+pub(super) fn extend(
+    record: Option<&Record>,
+    token: FencingToken,
+    lease_ms: u32,
+    cause: Option<&str>,
+    context: &KeyContext,
+) -> KeyDecision {
     let mut next = match running_record(record, token) {
         Ok(next) => next,
         Err(refused) => return refused,
     };
     let lease_revision = next.active_grant().map_or(0, |holding| holding.lease_revision.saturating_add(1));
-    set_phase(&mut next, token, Phase::Held { lease_ms, lease_revision }, context);
-    next.add_event(context.now, EventKind::Extended, token, "");
+    set_phase(&mut next, token, Phase::InProgress { lease_ms, lease_revision }, context);
+    if let Some(cause) = cause {
+        let began_at = next.began_at().unwrap_or(context.now);
+        next.story.get_or_insert_with(|| Box::new(Story { began_at, ..Story::default() })).cause = cause.into();
+    }
+    next.add_event(context.now, EventKind::Extended, token, cause.unwrap_or_default());
     KeyDecision::changed(KeyReply::Extended { lease_ms }, next)
 }
 
@@ -151,7 +162,7 @@ pub(super) fn claim(
         fingerprint: last.fingerprint.clone(),
         nonce: nonce.cloned(),
         flagged: true,
-        phase: Phase::Held { lease_ms: lease_ms.unwrap_or(record.terms.lease_ms), lease_revision: 0 },
+        phase: Phase::InProgress { lease_ms: lease_ms.unwrap_or(record.terms.lease_ms), lease_revision: 0 },
     };
     let mut next = record.clone();
     let grant = add_attempt(&mut next, attempt, EventKind::Claimed, worker, context);
@@ -173,19 +184,39 @@ pub(super) fn resolve(
         RecordState::OutcomeUnknown | RecordState::Lapsed => true,
         // A suspended saga never expires, so only a person can end one that no program continues.
         RecordState::Released => record.checkpoint.as_ref().is_some_and(Checkpoint::is_kept),
-        RecordState::Absent | RecordState::Held | RecordState::Completed => false,
+        RecordState::Absent | RecordState::InProgress | RecordState::Completed => false,
     };
     if !open || record.last_token() != Some(token) {
         return stale;
     }
-    let mut next = record.clone();
+    let executed = record.current_attempt().map_or(token, |current| current.token);
+    record_verdict(record.clone(), (token, executed), verdict, signature, context)
+}
+
+/// Records a verdict on the grant `token`, in a record without an answer. A response becomes that of the grant `executed`.
+pub(super) fn record_verdict(
+    mut next: Record,
+    (token, executed): (FencingToken, FencingToken),
+    verdict: KeyVerdict,
+    signature: &OperatorSignature<'_>,
+    context: &KeyContext,
+) -> KeyDecision {
     let detail = format!("{}: {}", signature.actor, signature.reason);
     match verdict {
         KeyVerdict::Executed(envelope) => {
-            let token = record.current_attempt().map_or(token, |current| current.token);
-            set_phase(&mut next, token, Phase::Completed { envelopes: vec![envelope], late: false }, context);
+            // After a correction the grant may have a late response of its service, which stays as evidence.
+            let mut envelopes = match next.attempts.iter().find(|one| one.token == executed).map(|one| &one.phase) {
+                Some(Phase::Completed { envelopes, .. }) => envelopes.clone(),
+                Some(Phase::InProgress { .. } | Phase::Lapsed | Phase::Released) | None => Vec::new(),
+            };
+            envelopes.retain(|reported| *reported != envelope);
+            envelopes.push(envelope);
+            set_phase(&mut next, executed, Phase::Completed { envelopes, late: false }, context);
             let retention_ms = next.terms.retention_ms;
-            set_answer(&mut next, token, envelope, retention_ms, context);
+            set_answer(&mut next, executed, envelope, retention_ms, context);
+            if let Some(story) = &mut next.story {
+                (story.request, story.ending) = (RequestDetails::default(), Ending::Verdict(envelope));
+            }
         }
         KeyVerdict::NotExecuted => {
             for attempt in &mut next.attempts {

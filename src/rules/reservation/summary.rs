@@ -3,6 +3,7 @@
 use crate::base::ids::{EndpointName, FencingToken};
 use crate::base::time::LogTime;
 use crate::rules::reservation::record::{Record, RecordState};
+use crate::rules::reservation::story::is_of_kind;
 
 /// A key without its fingerprint, history and response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,12 @@ pub struct KeySummary {
     pub checkpoint_name: Option<String>,
     /// When the record may be removed.
     pub expires_at: Option<LogTime>,
+    /// When its last request began.
+    pub began_at: LogTime,
+    /// Why that has no outcome, or has failed.
+    pub cause: Option<String>,
+    /// See [`Record::revision`].
+    pub revision: Option<u32>,
 }
 
 impl KeySummary {
@@ -40,6 +47,9 @@ impl KeySummary {
             changed_at: record.history.last().map_or(replicated_at, |event| event.at.max(replicated_at)),
             checkpoint_name: record.checkpoint.as_ref().map(|checkpoint| checkpoint.name.to_string()),
             expires_at: record.expires_at(),
+            began_at: record.began_at().unwrap_or(replicated_at),
+            cause: record.cause().map(str::to_owned),
+            revision: record.revision(),
         })
     }
 }
@@ -53,14 +63,27 @@ pub struct KeyFilter {
     pub unfinished: bool,
     /// The endpoint of the last grant.
     pub endpoint: Option<EndpointName>,
+    /// Whether its answer has to be a [stored failure](Record::has_failed).
+    pub failed: bool,
+    /// Its [cause](Record::cause), or the first word of that.
+    pub cause: Option<String>,
+    /// Its last request began at this time or later.
+    pub since: LogTime,
+    /// Its last request began before this time.
+    pub until: Option<LogTime>,
 }
 
 impl KeyFilter {
-    /// Whether the record is selected.
+    /// Whether the record is selected. `replicated_at` is as for [`KeySummary::of`].
     #[must_use]
-    pub fn matches(&self, record: &Record) -> bool {
+    pub fn matches(&self, record: &Record, replicated_at: LogTime) -> bool {
+        let began_at = record.began_at().unwrap_or(replicated_at);
         self.state.is_none_or(|state| state == record.state())
             && (!self.unfinished || record.is_unfinished())
             && self.endpoint.as_ref().is_none_or(|endpoint| *endpoint == record.endpoint)
+            && (!self.failed || record.has_failed())
+            && self.cause.as_ref().is_none_or(|wanted| record.cause().is_some_and(|cause| is_of_kind(cause, wanted)))
+            && self.since <= began_at
+            && self.until.is_none_or(|until| began_at < until)
     }
 }

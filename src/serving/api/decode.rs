@@ -73,8 +73,9 @@ pub(super) fn release(
 
 /// Parses an Extend.
 pub(super) fn extend(request: v1::ExtendRequest) -> Result<ExtendCall, ApiError> {
-    let v1::ExtendRequest { tenant, key, token, lease_ms } = request;
-    Ok(ExtendCall { grant: grant(&tenant, &key, token)?, lease_ms: validate::lease_ms(lease_ms)? })
+    let v1::ExtendRequest { tenant, key, token, lease_ms, cause } = request;
+    let cause = Some(validate::story_text(cause)).filter(|cause| !cause.is_empty()).map(Into::into);
+    Ok(ExtendCall { grant: grant(&tenant, &key, token)?, lease_ms: validate::lease_ms(lease_ms)?, cause })
 }
 
 /// Parses a Checkpoint.
@@ -106,7 +107,7 @@ pub(super) fn claim(request: v1::ClaimRequest, received: Monotonic) -> Result<Cl
 
 /// Parses a Resolve.
 pub(crate) fn resolve(request: v1::ResolveRequest, max_body_bytes: usize) -> Result<ResolveCall, ApiError> {
-    let v1::ResolveRequest { tenant, key, fencing, verdict, actor, reason } = request;
+    let v1::ResolveRequest { tenant, key, fencing, verdict, actor, reason, corrects } = request;
     let key = validate::record_key(&tenant, &key)?;
     let Some(fencing) = fencing else {
         let detail = "fencing is missing: send the fencing token of the attempt, which lookup returns";
@@ -117,6 +118,10 @@ pub(crate) fn resolve(request: v1::ResolveRequest, max_body_bytes: usize) -> Res
             let detail = "verdict is missing: send executed with the envelope, or not_executed";
             return Err(invalid(Code::VerdictInvalid, "verdict", detail));
         }
+        Some(v1::resolve_request::Verdict::Executed(v1::Envelope { status: status @ 100..200, .. })) => {
+            let detail = format!("status {status} ends no request, so no retry could get it: send 200 to 599");
+            return Err(invalid(Code::VerdictInvalid, "envelope.status", detail));
+        }
         Some(v1::resolve_request::Verdict::Executed(envelope)) => {
             OperatorVerdict::Executed(validate::envelope(envelope, max_body_bytes)?)
         }
@@ -126,6 +131,7 @@ pub(crate) fn resolve(request: v1::ResolveRequest, max_body_bytes: usize) -> Res
         key,
         fencing: FencingToken { epoch: crate::base::ids::Epoch(fencing.epoch), sequence: fencing.sequence },
         verdict,
+        corrects,
         actor: validate::audit_text("actor", actor, limits::MAX_ACTOR_BYTES)?,
         reason: validate::audit_text("reason", reason, limits::MAX_REASON_BYTES)?,
     })
@@ -183,6 +189,7 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         caller,
         shared,
         repeatable,
+        correlation_id,
     } = request;
     let key = validate::record_key(&tenant, &key)?;
     validate::client_version(&client_version)?;
@@ -208,6 +215,7 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
     let call = Box::new(ReserveCall {
         key,
         path,
+        correlation_id: validate::story_text(correlation_id),
         endpoint,
         fingerprint,
         caller: validate::caller(&caller)?,

@@ -115,7 +115,7 @@ fn group(group: GroupStatus) -> v1::GroupStatus {
         purged_index: group.purged_index,
         log_time_unix_ms: group.log_time.unix_ms(),
         clock_held: group.clock_held,
-        held_keys: group.held_keys,
+        keys_in_progress: group.keys_in_progress,
         role: group.role.name().to_owned(),
         leader_node_id: group.leader.unwrap_or_default(),
     }

@@ -386,7 +386,7 @@ async fn topology(State(app): AppState) -> Json<TopologyAnswer> {
     (status = 200, description = "The status", body = StatusAnswer),
 ))]
 async fn status(State(app): AppState) -> Json<StatusAnswer> {
-    Json(super::status::with_held_keys(app.router.region()).await.0.into())
+    Json(super::status::with_held_keys(app.router.region()).into())
 }
 
 /// Creates a new cluster key for tokens.

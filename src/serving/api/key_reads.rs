@@ -1,4 +1,4 @@
-//! Finds the answers on a key that have a stored response or checkpoint data, and has them audited. For a service that
+//! Finds the answers on a key that have a stored response, checkpoint data or a path, and has them audited. For a service that
 //! costs one branch, and no allocation.
 
 use holdfast_client::proto::v1;
@@ -61,7 +61,7 @@ impl KeyRead {
 impl StoredData for v1::LookupResponse {
     fn read_kind(&self) -> Option<ReadKind> {
         let record = self.record.as_ref()?;
-        (record.envelope.is_some() || record.checkpoint.is_some()).then_some(ReadKind::Query)
+        (record.envelope.is_some() || record.checkpoint.is_some() || !record.path.is_empty()).then_some(ReadKind::Query)
     }
 }
 

@@ -12,6 +12,7 @@ mod admin;
 pub(crate) mod audit_pages;
 mod backup;
 pub(crate) mod browsers;
+pub(crate) mod bulk_verdict;
 mod call_runner;
 pub(crate) mod config;
 pub(crate) mod conflicts;
@@ -48,9 +49,7 @@ mod upgrade;
 pub use self::http::fuzz::refusals;
 pub use self::peer_service::serve as serve_peers;
 pub(crate) use self::status::{CAPPED_POLICIES_HEADER, MAX_BODY_HEADER};
-pub use self::status::{
-    HELD_KEYS_HEADER, MAX_ABSENCE_HEADER, POLICY_HEADER, POLICY_REQUESTS_HEADER, UNUSED_POLICIES_HEADER,
-};
+pub use self::status::{MAX_ABSENCE_HEADER, POLICY_HEADER, POLICY_REQUESTS_HEADER, UNUSED_POLICIES_HEADER};
 
 use std::fmt;
 use std::str::FromStr;

@@ -45,6 +45,23 @@ const USUAL_HEADERS: [&str; 13] = [
     "vary",
 ];
 
+/// The states by which people list keys.
+pub(crate) const LISTED_STATES: [&str; 7] =
+    ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "failed", "unfinished"];
+
+/// Restricts a list to one of [`LISTED_STATES`]. Any other name selects all states.
+pub(crate) fn in_listed_state(request: v1::ListKeysRequest, name: &str) -> v1::ListKeysRequest {
+    let state = match name {
+        "in_progress" => v1::KeyState::Held,
+        "lapsed" => v1::KeyState::Lapsed,
+        "outcome_unknown" => v1::KeyState::OutcomeUnknown,
+        "released" => v1::KeyState::Released,
+        "completed" => v1::KeyState::Completed,
+        _ => v1::KeyState::Unspecified,
+    };
+    v1::ListKeysRequest { state: state.into(), failed: name == "failed", unfinished: name == "unfinished", ..request }
+}
+
 /// Serves the queries.
 #[derive(Clone)]
 pub(super) struct QueryService {
@@ -190,14 +207,33 @@ pub(super) async fn scan_keys(
 
 /// Returns a page of a tenant's keys, for a caller that may list them.
 pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> Result<v1::ListKeysResponse, ApiError> {
-    let v1::ListKeysRequest { tenant, state, unfinished, endpoint, after, limit } = request;
+    let v1::ListKeysRequest {
+        tenant,
+        state,
+        unfinished,
+        endpoint,
+        after,
+        limit,
+        failed,
+        cause,
+        since_unix_ms,
+        until_unix_ms,
+    } = request;
     let limit = limit.unwrap_or(limits::DEFAULT_LIST_KEYS);
     if !limits::LIST_KEYS.contains(&limit) {
         let (least, most) = (limits::LIST_KEYS.start(), limits::LIST_KEYS.end());
         return Err(invalid("limit", format!("limit is {limit}: send {least} to {most}")));
     }
     let endpoint = (!endpoint.is_empty()).then(|| decode::endpoint(&endpoint)).transpose()?;
-    let filter = KeyFilter { state: parse_state(state)?, unfinished, endpoint };
+    let filter = KeyFilter {
+        state: parse_state(state)?,
+        unfinished,
+        endpoint,
+        failed,
+        cause: (!cause.is_empty()).then_some(cause),
+        since: LogTime::from_unix_ms(since_unix_ms),
+        until: (until_unix_ms > 0).then(|| LogTime::from_unix_ms(until_unix_ms)),
+    };
     let (partition, after) = parse_cursor(&after, router.region().partition_count()).ok_or_else(invalid_cursor)?;
     let scan = KeyScan { tenant: known_tenant(router, &tenant).await?, filter, partition, after };
     let page = router.list_keys(scan, limit as usize, default_deadline()).await?;
@@ -226,7 +262,7 @@ pub(super) fn invalid_cursor() -> ApiError {
 fn parse_state(number: i32) -> Result<Option<RecordState>, ApiError> {
     Ok(Some(match v1::KeyState::try_from(number) {
         Ok(v1::KeyState::Unspecified) => return Ok(None),
-        Ok(v1::KeyState::Held) => RecordState::Held,
+        Ok(v1::KeyState::Held) => RecordState::InProgress,
         Ok(v1::KeyState::Lapsed) => RecordState::Lapsed,
         Ok(v1::KeyState::OutcomeUnknown) => RecordState::OutcomeUnknown,
         Ok(v1::KeyState::Released) => RecordState::Released,
@@ -260,6 +296,9 @@ fn summary_message(summary: KeySummary) -> v1::KeySummary {
         changed_at_unix_ms: summary.changed_at.unix_ms(),
         checkpoint_name: summary.checkpoint_name.unwrap_or_default(),
         expires_at_unix_ms: summary.expires_at.map_or(0, LogTime::unix_ms),
+        began_at_unix_ms: summary.began_at.unix_ms(),
+        cause: summary.cause.unwrap_or_default(),
+        revision: summary.revision,
     }
 }
 

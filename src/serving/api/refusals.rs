@@ -70,6 +70,7 @@ async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Mono
         key: key_of_refusal(&grant.key, caller),
         endpoint: claims.endpoint,
         path: None,
+        correlation_id: String::new(),
         fingerprint: FingerprintMethod::OPAQUE
             .fingerprint(fingerprint_of_refusal(&claims.fingerprint.digest, caller).into()),
         caller: None,

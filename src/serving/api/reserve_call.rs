@@ -50,6 +50,7 @@ pub(super) async fn reserve(
     let sent_name = call.endpoint.clone();
     if let Some(name) = router.region().config().stored_name(Some(&call.key.tenant), &sent_name) {
         call.endpoint = name;
+        call.path.get_or_insert_with(|| sent_name.clone());
     }
     let asker = call.caller.map(|caller| (call.key.clone(), refusals::Asker { caller, is_shared: call.is_shared }));
     let response = match input {

@@ -2,8 +2,6 @@
 //!
 //! That is sent as metadata, because a new field would break Rust programs that build this message.
 
-use std::time::Duration;
-
 use holdfast_client::proto::v1;
 use tonic::Response;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -13,15 +11,13 @@ use crate::base::humanize;
 use crate::base::ids::PolicyName;
 use crate::region::Region;
 use crate::region::admin::status::Status;
-use crate::region::queries::backlog::Backlog;
 use crate::reports::health::{Finding, PoliciesInForce, kinds};
+use crate::rules::reservation::held;
 
 /// In a response: for how many seconds a member may be away.
 pub const MAX_ABSENCE_HEADER: &str = "holdfast-max-absence-s";
 /// In a response: the first of the policies that hold keys and have protected no request, as a text.
 pub const UNUSED_POLICIES_HEADER: &str = "holdfast-unused-policies";
-/// In a response, if the node has not found out in time whether keys wait for an operator.
-pub const HELD_KEYS_HEADER: &str = "holdfast-held-keys";
 /// In a response: the node's setting `max_envelope_body_bytes`.
 pub(crate) const MAX_BODY_HEADER: &str = "holdfast-max-envelope-body-bytes";
 /// In a response: the first of the policies that allow larger bodies than that, as a text.
@@ -31,32 +27,23 @@ pub const POLICY_HEADER: &str = "holdfast-policy";
 /// In its response, repeated: sentences on whether requests get that policy.
 pub const POLICY_REQUESTS_HEADER: &str = "holdfast-policy-requests-bin";
 
-/// How long a status counts held keys. Probes ask for it too, so it must not wait for a large index or a slow disk.
-const COUNT_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// The status, with a finding if keys wait for an operator. The node is well all the same. Also returns whether
-/// it is known if there are such keys.
-pub(super) async fn with_held_keys(region: &Region) -> (Status, bool) {
-    let mut backlog = Backlog::default();
-    let _incomplete = tokio::time::timeout(COUNT_TIMEOUT, backlog.read(region)).await;
+/// The status, with a finding if keys wait for an operator. The node is well all the same.
+pub(super) fn with_held_keys(region: &Region) -> Status {
     let mut status = region.admin().status();
-    if let Some((summary, tenant)) = backlog.summary() {
+    if let Some(summary) = held::summary(&region.key_queries().held()) {
         let advice = "Each may or may not have run, and its retries are refused. `holdfast ctl key list TENANT --state \
-            outcome_unknown` lists them. Find out what ran, and record it with `holdfast ctl key resolve`.";
+            outcome_unknown` lists them. Find out what ran, and record it with `holdfast ctl key resolve` or `resolve-all`.";
         let findings = &mut status.health.findings;
-        findings.push(Finding { kind: &kinds::OUTCOMES_UNKNOWN, summary: format!("{summary} of {tenant}"), advice });
+        findings.push(Finding { kind: &kinds::OUTCOMES_UNKNOWN, summary, advice });
         findings.sort_by_key(|finding| finding.kind.rank());
     }
-    (status, backlog.is_complete || backlog.total > 0)
+    status
 }
 
 /// The response to a gRPC call with this metadata.
-pub(super) async fn respond(region: &Region, max_body_bytes: u64, asked: &MetadataMap) -> Response<v1::StatusResponse> {
-    let (status, knows_held_keys) = with_held_keys(region).await;
+pub(super) fn respond(region: &Region, max_body_bytes: u64, asked: &MetadataMap) -> Response<v1::StatusResponse> {
+    let status = with_held_keys(region);
     let mut metadata = MetadataMap::new();
-    if !knows_held_keys {
-        metadata.insert(HELD_KEYS_HEADER, MetadataValue::from_static("unknown"));
-    }
     if let Some(absence) = region.health().max_absence() {
         metadata.insert(MAX_ABSENCE_HEADER, absence.as_secs().into());
     }

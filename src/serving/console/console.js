@@ -30,24 +30,22 @@ function formatAge(ms) {
  * @param {Element} control
  */
 function identity(control) {
-  return control.getAttribute("href") ?? control.getAttribute("value") ?? control.textContent;
+  return control.getAttribute("href") ?? control.textContent;
 }
 
 /**
- * Replaces the content of `live`. Keeps the focus, and the boxes that are ticked.
+ * Replaces the content of `live`. Keeps the focus.
  * @param {HTMLElement} live
  * @param {string} html
  */
 function replaceContent(live, html) {
-  const controls = () => [...live.querySelectorAll("a, button, input")];
-  const ticked = new Set([...live.querySelectorAll(":checked")].map(identity));
+  const controls = () => [...live.querySelectorAll("a, button")];
   const active = document.activeElement;
   /** @param {Element} control */
   const isLikeActive = (control) => active !== null && identity(control) === identity(active);
   const rank = active === null ? -1 : controls().filter(isLikeActive).indexOf(active);
   live.innerHTML = html;
   addLocalTimes(live);
-  for (const box of live.querySelectorAll("input")) box.checked = ticked.has(identity(box));
   if (rank < 0) return;
   // If the control is gone, the keyboard continues in this part, and not at the top of the page.
   const successor = controls().filter(isLikeActive)[rank] ?? live;

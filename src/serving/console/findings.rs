@@ -1,5 +1,5 @@
 //! The findings of the page Now, as a pure function of a sample: those of the node's judgement of health, and those on
-//! how the cluster is used, which need the console's history of calls and its scans of keys.
+//! how the cluster is used, which need the console's history of calls and its reading of the audit log.
 
 #[cfg(test)]
 mod tests;
@@ -9,10 +9,11 @@ use super::sampler::Sample;
 use super::visit::link;
 use super::widgets::{counted, duration};
 use crate::base::{humanize, limits};
-use crate::region::queries::backlog::Backlog;
 use crate::reports::health::kinds::{
-    self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OUTCOMES_UNKNOWN, OVERLOADED, QUOTA_NEAR,
+    self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OUTCOMES_UNKNOWN, OVERLOADED,
+    QUOTA_NEAR, VERDICT_CONTRADICTED,
 };
+use crate::rules::reservation::held::{self, HeldEndpoint};
 
 const MAX_OVERLOADS_PER_MINUTE: u64 = 60;
 const MAX_INDEFINITE_PER_MINUTE: u64 = 6;
@@ -46,12 +47,12 @@ impl Findings {
 }
 
 /// All findings, worst first.
-pub(super) fn findings(sample: &Sample, backlog: &Backlog) -> Vec<LinkedFinding> {
+pub(super) fn findings(sample: &Sample, held: &[HeldEndpoint]) -> Vec<LinkedFinding> {
     let mut found = Findings::default();
     for finding in &sample.health.findings {
         found.add(finding.kind, &link(page_of(finding.kind), &[]), finding.summary.clone(), finding.advice);
     }
-    of_keys(&mut found, sample, backlog);
+    of_keys(&mut found, sample, held);
     of_calls(&mut found, sample);
     found.0.sort_by_key(|finding| finding.kind.rank());
     found.0
@@ -60,24 +61,28 @@ pub(super) fn findings(sample: &Sample, backlog: &Backlog) -> Vec<LinkedFinding>
 /// The page with the details of a finding on the cluster.
 fn page_of(kind: &Kind) -> &'static str {
     match *kind {
-        kinds::REGION_DOWN
-        | kinds::NO_HOME_LEASE
-        | kinds::KEYS_IN_DOUBT
-        | kinds::REGIONS_BEHIND
-        | kinds::CHANGE_PENDING => "regions",
+        kinds::REGION_DOWN | kinds::NO_HOME_LEASE | kinds::REGIONS_BEHIND | kinds::CHANGE_PENDING => "regions",
         kinds::POLICY_OVERRIDDEN | kinds::POLICY_UNMATCHED => "policies",
+        kinds::KEYS_IN_DOUBT => "todo",
         kinds::TOKEN => "audit",
         _ => "nodes",
     }
 }
 
-fn of_keys(found: &mut Findings, sample: &Sample, backlog: &Backlog) {
+fn of_keys(found: &mut Findings, sample: &Sample, held: &[HeldEndpoint]) {
     let todo = link("todo", &[]);
     let on = |count: usize, endpoint: &str| format!(", {}on {endpoint}", if count > 1 { "the oldest " } else { "" });
-    if let Some((summary, _)) = backlog.summary() {
+    if let Some(summary) = held::summary(held) {
         let advice = "Each may or may not have run. Its retries are refused, so it does not run twice, and its caller waits. \
             Find out what ran, and resolve it.";
         found.add(&OUTCOMES_UNKNOWN, &todo, summary, advice);
+    }
+    for key in sample.contradicted.iter().rev() {
+        let summary = format!("The verdict on key {} of {} was wrong", key.key, key.tenant);
+        let advice = "Its service has reported another outcome in the last 24 hours. The request may have run twice, or \
+            its caller may have a wrong response.";
+        let page = link("keys", &[("tenant", key.tenant.as_str()), ("key", key.key.as_str())]);
+        found.add(&VERDICT_CONTRADICTED, &page, summary, advice);
     }
     if let Some(open) = sample.conflicts.filter(|open| *open > 0) {
         let least = if open >= limits::MAX_COUNTED_CONFLICTS { "At least " } else { "" };

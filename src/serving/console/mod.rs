@@ -2,7 +2,7 @@
 //!
 //! | step | files |
 //! |---|---|
-//! | collect | `sampler` (asks all nodes for their `api::node_report`), `history`, `backlog` (unknown outcomes) |
+//! | collect | `sampler` (asks all nodes for their `api::node_report`), `history` |
 //! | judge | `findings` (adds those on calls and keys to the judgement of `health`) |
 //! | admit a request | `guard` (host, origin, token, role), `sessions` |
 //! | respond | `pages`, `actions`, with `layout`, `widgets` and `chart` |
@@ -11,7 +11,6 @@
 //! node, so the console works without a majority. Actions are calls of the API.
 
 mod actions;
-mod backlog;
 mod chart;
 mod findings;
 mod guard;
@@ -38,8 +37,7 @@ use http::{Method, StatusCode, header};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use self::actions::Action;
-use self::backlog::BacklogScanner;
+use self::actions::{Action, LastRun};
 use self::layout::Refusal;
 use self::pages::PolicyCache;
 use self::sampler::Sampler;
@@ -108,7 +106,7 @@ struct Console {
     settings: ConsoleSettings,
     sessions: Sessions,
     sampler: Sampler,
-    backlog: BacklogScanner,
+    last_run: LastRun,
     policies: PolicyCache,
     page_permits: Arc<Semaphore>,
     /// Pages are made by one task, to their end. So they take one processor at most, and a browser that goes away neither
@@ -141,15 +139,13 @@ pub(crate) fn start(
                 settings,
                 sessions,
                 sampler: Sampler::default(),
-                backlog: BacklogScanner::default(),
+                last_run: LastRun::default(),
                 policies: PolicyCache::default(),
                 page_permits: Arc::new(Semaphore::new(limits::MAX_CONSOLE_PAGES)),
                 pages,
             });
             let shared = Arc::clone(&console);
-            tasks.spawn(async move {
-                tokio::join!(shared.sampler.run(&shared.services), shared.backlog.run(shared.services.router.region()));
-            });
+            tasks.spawn(async move { shared.sampler.run(&shared.services).await });
             any(handle).with_state(console)
         }
     };
@@ -198,7 +194,10 @@ async fn respond(console: Arc<Console>, caller: Caller, request: Request) -> Res
         });
     }
     let Some(viewer) = console.sessions.viewer(caller, &head.headers) else {
-        return Ok(console.sessions.login_page(if is_post { ROOT } else { guard::target(&head) }, None));
+        let ended = ("Nothing was done.", "your session had ended: log in, and send the form again");
+        return Ok(console
+            .sessions
+            .login_page(if is_post { ROOT } else { guard::target(&head) }, is_post.then_some(ended)));
     };
     if is_post {
         guard::check_form_token(params.get("token"), &viewer.form_token)?;

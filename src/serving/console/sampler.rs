@@ -12,9 +12,11 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::history::{Client, History, SAMPLE_MS};
+use crate::base::ids::RecordKey;
 use crate::base::peer_proto::v1::{Node, NodeReport};
 use crate::base::{clock, limits, platform};
 use crate::region::Region;
+use crate::region::admin::verdicts::ContradictedKeys;
 use crate::reports::health::Judgement;
 use crate::router::cluster::Cluster;
 use crate::serving::api::grpc::Services;
@@ -41,6 +43,8 @@ pub(super) struct Sample {
     /// Open conflicts, counted up to a limit. `None` if they cannot be read.
     pub(super) conflicts: Option<usize>,
     pub(super) oldest_conflict_endpoint: Option<String>,
+    /// The keys whose verdict was contradicted of late, the newest last.
+    pub(super) contradicted: Vec<RecordKey>,
     /// This node's judgement, from just before it asked for the reports.
     pub(super) health: Judgement,
     /// Refusals for overload, and indefinite failures, in the last minute.
@@ -127,6 +131,7 @@ pub(super) struct Sampler {
     /// Whether a page was made since the last sample. Otherwise the counts of clients, which are most of a report, are
     /// asked for once a minute.
     is_watched: AtomicBool,
+    contradicted: Arc<Mutex<ContradictedKeys>>,
 }
 
 impl Sampler {
@@ -170,7 +175,8 @@ impl Sampler {
             SampledNode { node, contact }
         });
         let mut nodes = join_all(asked).await;
-        let local = platform::run_blocking(move || read_local(&region)).await.unwrap_or_default();
+        let contradicted = Arc::clone(&self.contradicted);
+        let local = platform::run_blocking(move || read_local(&region, &contradicted)).await.unwrap_or_default();
         let mut history = self.history();
         history.add(&mut nodes, with_clients);
         let (overloads, indefinite) = history.failures_of_last_minute();
@@ -197,12 +203,13 @@ async fn ask(cluster: &Cluster, health: &Judgement, node_id: u64, with_clients: 
 }
 
 /// The part of a sample that this node has applied itself.
-fn read_local(region: &Region) -> Sample {
+fn read_local(region: &Region, contradicted: &Mutex<ContradictedKeys>) -> Sample {
     let oldest = conflicts::oldest(region, "", 1).unwrap_or_default().pop();
     Sample {
         oldest_conflict_endpoint: oldest.map(|conflict| conflict.endpoint).filter(|endpoint| !endpoint.is_empty()),
         homes: region.homes().statuses().into_iter().map(encode::home).collect(),
         conflicts: region.conflicts().count_open(limits::MAX_COUNTED_CONFLICTS).ok(),
+        contradicted: contradicted.lock().unwrap_or_else(PoisonError::into_inner).update(region, clock::wall_unix_ms()),
         needs_backups: region.backups().are_needed(),
         ..Sample::default()
     }

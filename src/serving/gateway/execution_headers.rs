@@ -3,7 +3,7 @@
 
 use holdfast_client::client::FencingToken;
 use holdfast_client::http::FENCING_TOKEN;
-use holdfast_client::layer::Execution;
+use holdfast_client::layer::{CorrelationId, Execution};
 use http::header::CONNECTION;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -26,6 +26,15 @@ pub(super) fn add_execution_headers(headers: &mut HeaderMap, execution: &Executi
         possible_duplicate: execution.possible_duplicate(),
     };
     info.write(headers, random);
+}
+
+/// The correlation id that [`add_execution_headers`] makes of `random`. It is also the id of the trace.
+pub(super) fn correlation_id(random: [u8; 24]) -> CorrelationId {
+    CorrelationId(format!("{:032x}", number(random.split_at(16).0)))
+}
+
+fn number(bytes: &[u8]) -> u128 {
+    bytes.iter().fold(0, |number, byte| (number << 8) | u128::from(*byte))
 }
 
 /// Sets `Idempotency-Key` as the route says, after [`add_execution_headers`].
@@ -71,12 +80,9 @@ impl ExecutionInfo<'_> {
         if self.possible_duplicate {
             put(POSSIBLE_DUPLICATE, "true".to_owned());
         }
-        let number = |bytes: &[u8]| bytes.iter().fold(0, |number: u128, byte| (number << 8) | u128::from(*byte));
-        let (trace, span) = random.split_at(16);
-        let (trace, span) = (number(trace), number(span));
+        let (CorrelationId(trace), span) = (correlation_id(random), number(random.split_at(16).1));
         // W3C Trace Context: version 00, not sampled. Values of the client are kept.
-        let made =
-            [(CORRELATION_ID, format!("{trace:032x}")), (TRACEPARENT, format!("00-{trace:032x}-{span:016x}-00"))];
+        let made = [(TRACEPARENT, format!("00-{trace}-{span:016x}-00")), (CORRELATION_ID, trace)];
         for (name, value) in made {
             if !headers.contains_key(&name)
                 && let Ok(value) = HeaderValue::try_from(value)

@@ -118,6 +118,9 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
     let _running = shared.running.as_ref().map(RunningRequests::enter);
     request.extensions_mut().insert(Arc::clone(&context));
     request.extensions_mut().insert(UpstreamRetries::default());
+    if let Some(random) = context.random {
+        request.extensions_mut().insert(super::execution_headers::correlation_id(random));
+    }
     if let Some(certificate) = certificate {
         request.extensions_mut().insert(certificate);
     }
@@ -151,8 +154,9 @@ fn route_request(
     let endpoint = route.endpoint(request.method(), request.uri().path());
     let path_holds = view.path_holds(route, &endpoint, request.method().as_str(), request.uri().path());
     let onward = if route.settings.http2 { Version::HTTP_2 } else { Version::HTTP_11 };
+    let random = (view.settings.propagate && !request.method().is_safe()).then(super::proxy::random_bytes);
     let hop = Hop { client: peer, is_tls, host, version: request.version(), upstream_version: onward };
-    Ok(RequestContext { config: Arc::clone(view), route: Arc::clone(route), endpoint, path_holds, hop })
+    Ok(RequestContext { config: Arc::clone(view), route: Arc::clone(route), endpoint, path_holds, hop, random })
 }
 
 /// Counts a request in the metrics and ends its span, when it is answered or when its caller disconnects.

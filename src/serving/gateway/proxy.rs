@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use holdfast_client::http::{Disposition, ProblemContext, Refusal, Rules, TriedBefore, grpc};
+use holdfast_client::http::{Disposition, Interruption, ProblemContext, Refusal, Rules, TriedBefore, grpc};
 use holdfast_client::layer::{Execution, LateResponse, LayerBody, UpstreamRetries};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER, TRANSFER_ENCODING};
 use http::request::Parts;
@@ -49,6 +49,8 @@ pub(super) struct RequestContext {
     /// The policy of the request's path holds its key.
     pub(super) path_holds: bool,
     pub(super) hop: Hop,
+    /// For the correlation and trace ids of a write. The store gets that id before the upstream does.
+    pub(super) random: Option<[u8; 24]>,
 }
 
 /// The service inside the layer.
@@ -103,7 +105,11 @@ impl Proxy {
         header_filter::prepare_for_upstream(&mut parts.headers, &context.hop, settings.forwarded);
         let execution = parts.extensions.remove::<Execution>();
         if let Some(execution) = execution.as_ref().filter(|_| settings.propagate) {
-            execution_headers::add_execution_headers(&mut parts.headers, execution, random_bytes());
+            execution_headers::add_execution_headers(
+                &mut parts.headers,
+                execution,
+                context.random.unwrap_or_else(random_bytes),
+            );
             execution_headers::set_idempotency_key(&mut parts.headers, &route, !body.is_end_stream());
         }
         // An upstream that stores keys can detect a repeated request only by its key.
@@ -143,6 +149,8 @@ impl Proxy {
             Err(NoResponse { refusal, fate, late_response: coming }) => {
                 let mut response = refusal_response(&refusal, &settings.pages, is_grpc, fate);
                 response.extensions_mut().insert(route.grace());
+                let interruption = if coming.is_some() { Interruption::Timeout } else { Interruption::Disconnect };
+                response.extensions_mut().insert(interruption);
                 // A late response is recorded for retries, which need a key.
                 if let Some((coming, tried_before)) = coming.filter(|_| is_protected) {
                     let context = Arc::clone(&context);
@@ -417,7 +425,7 @@ fn is_event_stream(headers: &HeaderMap) -> bool {
 }
 
 /// Returns random bytes of the system, or zeroes if there are none. Only trace identifiers depend on them.
-fn random_bytes() -> [u8; 24] {
+pub(super) fn random_bytes() -> [u8; 24] {
     let mut bytes = [0; 24];
     let _zeroes = rand::rngs::OsRng.try_fill_bytes(&mut bytes);
     bytes

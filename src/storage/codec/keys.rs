@@ -16,6 +16,7 @@
 //! | `pNNNN` | `40` tenant `00` key | empty: the key is in progress |
 //! | `pNNNN` | `41` tenant `00` key | empty: the key is unfinished |
 //! | `pNNNN` | `42` tenant `00` key | [`pb::KeyVotes`](super::pb::KeyVotes) |
+//! | `pNNNN` | `43` tenant `00` key | empty: the key's answer is a stored failure |
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
 //! | `pNNNN` | `60` tenant `00` endpoint | [`pb::Usage`](super::pb::Usage) |
 //! | `pNNNN` | `70` sequence (8 bytes) | [`pb::AuditEntry`](super::pb::AuditEntry) |
@@ -31,7 +32,7 @@
 //! | `p0000` or `g0000` | `86` | [`pb::ActiveVersion`](super::pb::ActiveVersion): absent until it is raised |
 //! | `p0000` or `g0000` | `87` | [`pb::RegistrationSwitches`](super::pb::RegistrationSwitches): absent until the first |
 //! | `pNNNN` | `b0` home `00` epoch (8 bytes) position (8 bytes) | the chain hash before (32 bytes), [`pb::Mutation`](super::pb::Mutation) |
-//! | global | `00`, `20…`, `30…`, `40…`, `41…`, `50…` | as in `pNNNN`, of merged records |
+//! | global | `00`, `20…`, `30…`, `40…`, `41…`, `43…`, `50…` | as in `pNNNN`, of merged records |
 //! | global | `01` | [`pb::GlobalGroup`](super::pb::GlobalGroup) |
 //! | global | `11` tenant `00` key | [`pb::MergedRecord`](super::pb::MergedRecord) |
 //! | global | `90` home | [`pb::GlobalHome`](super::pb::GlobalHome) |
@@ -86,6 +87,7 @@ const EXPIRY: u8 = 0x30;
 const IN_PROGRESS: u8 = 0x40;
 const UNFINISHED: u8 = 0x41;
 const VOTES: u8 = 0x42;
+const FAILED: u8 = 0x43;
 const HORIZON: u8 = 0x50;
 const USAGE: u8 = 0x60;
 const AUDIT: u8 = 0x70;
@@ -167,10 +169,12 @@ pub fn entry_index(key: &[u8]) -> Option<u64> {
 pub enum RecordRow<'a> {
     /// The record itself.
     Record,
-    /// The mark of a key in progress, not of a held key, whose outcome is unknown.
-    Held,
+    /// The mark of a key in progress.
+    InProgress,
     /// The mark of an unfinished key.
     Unfinished,
+    /// The mark of a key whose answer is a stored failure.
+    Failed,
     /// The votes on the key, which may have no record.
     Votes,
     /// An envelope.
@@ -184,8 +188,9 @@ impl RecordRow<'_> {
     pub fn append_key(self, key: &RecordKey, bytes: &mut Vec<u8>) {
         match self {
             Self::Record => bytes.push(RECORD),
-            Self::Held => bytes.push(IN_PROGRESS),
+            Self::InProgress => bytes.push(IN_PROGRESS),
             Self::Unfinished => bytes.push(UNFINISHED),
+            Self::Failed => bytes.push(FAILED),
             Self::Votes => bytes.push(VOTES),
             Self::Envelope(_) => bytes.push(ENVELOPE),
             Self::Expiry(at) => {
@@ -219,10 +224,10 @@ pub fn record(key: &RecordKey) -> Vec<u8> {
     RecordRow::Record.of(key)
 }
 
-/// Key of the mark of a key in progress, not of a held key, whose outcome is unknown.
+/// Key of the mark of a key in progress. The ciphertext of its request is bound to these bytes.
 #[must_use]
-pub fn held(key: &RecordKey) -> Vec<u8> {
-    RecordRow::Held.of(key)
+pub fn in_progress(key: &RecordKey) -> Vec<u8> {
+    RecordRow::InProgress.of(key)
 }
 
 /// Key of an envelope. Ciphertext is bound to these bytes, wherever it is stored.
@@ -345,10 +350,12 @@ pub enum KeyedRows {
     Records,
     /// Merged records, in a global group.
     MergedRecords,
-    /// Marks of keys in progress, not of held keys, whose outcome is unknown.
-    Held,
+    /// Marks of keys in progress.
+    InProgress,
     /// Marks of unfinished keys.
     Unfinished,
+    /// Marks of keys whose answer is a stored failure.
+    Failed,
     /// Votes.
     Votes,
 }
@@ -358,8 +365,9 @@ impl KeyedRows {
         match self {
             Self::Records => RECORD,
             Self::MergedRecords => global::RECORD,
-            Self::Held => IN_PROGRESS,
+            Self::InProgress => IN_PROGRESS,
             Self::Unfinished => UNFINISHED,
+            Self::Failed => FAILED,
             Self::Votes => VOTES,
         }
     }
@@ -510,9 +518,9 @@ pub fn expiries(from: LogTime, until: LogTime) -> (Vec<u8>, Vec<u8>) {
     (at(from), at(until))
 }
 
-/// The range of all marks of keys in progress, not of held keys, whose outcome is unknown.
+/// The range of all marks of keys in progress.
 #[must_use]
-pub fn all_held() -> (Vec<u8>, Vec<u8>) {
+pub fn all_in_progress() -> (Vec<u8>, Vec<u8>) {
     (vec![IN_PROGRESS], vec![IN_PROGRESS + 1])
 }
 
@@ -523,9 +531,9 @@ fn parse_named(bytes: &[u8]) -> Option<RecordKey> {
     Some(RecordKey { tenant: TenantId::parse(tenant).ok()?, key: IdempotencyKey::parse(key).ok()? })
 }
 
-/// The name in the mark of a key in progress, not of a held key, whose outcome is unknown.
+/// The name in the mark of a key in progress.
 #[must_use]
-pub fn parse_held(bytes: &[u8]) -> Option<RecordKey> {
+pub fn parse_in_progress(bytes: &[u8]) -> Option<RecordKey> {
     parse_named(bytes.strip_prefix(&[IN_PROGRESS])?)
 }
 
@@ -547,18 +555,18 @@ mod tests {
 
     #[test]
     fn names_come_back() {
-        assert_eq!(parse_held(&held(&key())), Some(key()));
+        assert_eq!(parse_in_progress(&in_progress(&key())), Some(key()));
         let at = LogTime::from_unix_ms(77);
         assert_eq!(parse_expiry(&expiry(at, &key())), Some((at, key())));
         assert_eq!(entry_index(&entry(GroupId(3), 99)), Some(99));
-        assert_eq!(parse_held(&[IN_PROGRESS]), None);
+        assert_eq!(parse_in_progress(&[IN_PROGRESS]), None);
         for (group, generation) in [(GroupId(3), 0), (GroupId(12_345), 1), (GroupId(0), u64::MAX)] {
             assert_eq!(parse_family(&family(group, generation)), Some((group, generation)));
         }
         for name in ["", "p", "p3", "p0003.g", "p0003.g0", "p0003.g01", "log", "default", "p0003.g1.g1", "p+003"] {
             assert_eq!(parse_family(name), None, "{name}");
         }
-        assert_eq!(parse_expiry(&held(&key())), None);
+        assert_eq!(parse_expiry(&in_progress(&key())), None);
         let endpoint = EndpointName::parse("POST /pay").unwrap();
         assert_eq!(parse_record(&record(&key())), Some(key()));
         assert_eq!(parse_usage(&usage(&key().tenant, &endpoint)), Some((key().tenant, endpoint)));

@@ -27,6 +27,7 @@ pub mod payload;
 pub mod protection;
 pub mod record;
 pub mod registration;
+mod story;
 pub mod token;
 pub mod traffic;
 pub(crate) mod wire;

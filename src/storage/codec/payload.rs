@@ -1,4 +1,4 @@
-//! Payloads, which are envelopes and the data of checkpoints, in their protected form: encrypted or erased. Also the
+//! Payloads, which are envelopes, the data of checkpoints and the requests of stories, in their protected form: encrypted or erased. Also the
 //! operation that replaces stored ones.
 
 use bytes::Bytes;
@@ -19,6 +19,8 @@ pub enum Slot {
     Envelope(Digest),
     /// The data of the checkpoint.
     Checkpoint,
+    /// The request of the story.
+    Request,
 }
 
 /// Replaces payloads of a key. No decision depends on them, so this is no change of the key, and is in no stream.
@@ -105,8 +107,9 @@ pub(crate) fn rewrites_to(rewrites: &[KeyRewrite]) -> pb::Rewrites {
     let replacement_to = |one: &Replacement| pb::Replacement {
         envelope_digest: match &one.slot {
             Slot::Envelope(digest) => digest_to(digest),
-            Slot::Checkpoint => Bytes::new(),
+            Slot::Checkpoint | Slot::Request => Bytes::new(),
         },
+        request: one.slot == Slot::Request,
         replaces: digest_to(&one.replaces),
         protected: one.protected.clone(),
     };
@@ -121,6 +124,7 @@ pub(crate) fn rewrites_to(rewrites: &[KeyRewrite]) -> pb::Rewrites {
 pub(crate) fn rewrites_from(rewrites: pb::Rewrites) -> Result<Vec<KeyRewrite>, CodecError> {
     let replacement_from = |one: pb::Replacement| {
         let slot = match one.envelope_digest.is_empty() {
+            true if one.request => Slot::Request,
             true => Slot::Checkpoint,
             false => Slot::Envelope(digest_from(&one.envelope_digest, WHAT)?),
         };

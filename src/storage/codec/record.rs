@@ -14,6 +14,7 @@ use crate::rules::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer, StoredHome,
 };
 use crate::rules::reservation::saga_stage::SagaStage;
+use crate::storage::codec::story::{retractions_from, story_from};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
 pub use encode::encode_to;
@@ -47,6 +48,8 @@ pub fn decode(bytes: &[u8]) -> Result<Record, CodecError> {
         checkpoint_epoch: Epoch(message.epoch.max(Epoch::FIRST.0)),
         envelope_bytes: message.envelope_bytes,
         answered_elsewhere: message.answered_elsewhere,
+        story: story_from(message.story, WHAT)?,
+        retracted: retractions_from(message.retracted, WHAT)?,
         home: match message.home.as_str() {
             "" => None,
             name => Some(StoredHome { name: home_from(name, WHAT)?, is_registered: message.registered }),
@@ -86,7 +89,7 @@ fn check(record: &Record) -> Result<(), CodecError> {
 fn envelopes(attempt: &Attempt) -> Option<&[Digest]> {
     match &attempt.phase {
         Phase::Completed { envelopes, .. } => Some(envelopes),
-        Phase::Held { .. } | Phase::Lapsed | Phase::Released => None,
+        Phase::InProgress { .. } | Phase::Lapsed | Phase::Released => None,
     }
 }
 
@@ -246,8 +249,8 @@ pub(super) fn attempt_to(attempt: &Attempt) -> pb::Attempt {
         nonce: nonce_to(attempt.nonce.as_ref()),
         flagged: attempt.flagged,
         phase: Some(match &attempt.phase {
-            Phase::Held { lease_ms, lease_revision } => {
-                pb::attempt::Phase::Held(pb::Held { lease_ms: *lease_ms, lease_revision: *lease_revision })
+            Phase::InProgress { lease_ms, lease_revision } => {
+                pb::attempt::Phase::InProgress(pb::InProgress { lease_ms: *lease_ms, lease_revision: *lease_revision })
             }
             Phase::Lapsed => pb::attempt::Phase::Lapsed(pb::Blank {}),
             Phase::Released => pb::attempt::Phase::Released(pb::Blank {}),
@@ -267,8 +270,8 @@ pub(super) fn attempt_from(attempt: pb::Attempt, what: &'static str) -> Result<A
         nonce: nonce_from(&attempt.nonce, what)?,
         flagged: attempt.flagged,
         phase: match required(attempt.phase, what, "phase")? {
-            pb::attempt::Phase::Held(lease) => {
-                Phase::Held { lease_ms: lease.lease_ms, lease_revision: lease.lease_revision }
+            pb::attempt::Phase::InProgress(lease) => {
+                Phase::InProgress { lease_ms: lease.lease_ms, lease_revision: lease.lease_revision }
             }
             pb::attempt::Phase::Lapsed(_) => Phase::Lapsed,
             pb::attempt::Phase::Released(_) => Phase::Released,

@@ -14,6 +14,7 @@ use crate::base::time::LogTime;
 use crate::rules::cluster_config::protection::{KeySelection, Protection, Stage};
 use crate::rules::policy::response_filter::WITHHELD;
 use crate::rules::reservation::record::Checkpoint;
+use crate::rules::reservation::story::{RequestDetails, Story};
 use crate::storage::codec::payload::{self, Replacement, Slot};
 use crate::storage::codec::record::{decode_envelope, encode_envelope};
 use crate::storage::codec::token::ClusterKey;
@@ -52,6 +53,11 @@ impl StoredPayload {
     #[must_use]
     pub fn checkpoint(stored: &Checkpoint) -> Self {
         Self { slot: Slot::Checkpoint, bytes: Bytes::copy_from_slice(&stored.data), is_protected: stored.is_protected }
+    }
+
+    /// The request of a story.
+    pub(crate) fn request(stored: &RequestDetails) -> Self {
+        Self { slot: Slot::Request, bytes: Bytes::copy_from_slice(&stored.data), is_protected: stored.is_protected }
     }
 }
 
@@ -113,6 +119,19 @@ impl Vault {
     pub fn store_checkpoint(&self, key: &RecordKey, plain: &Checkpoint) -> Result<Checkpoint, VaultError> {
         let encrypted = self.encrypt(key, Slot::Checkpoint, 0, &plain.data)?;
         Ok(encrypted.map_or_else(|| plain.clone(), |data| plain.with_protected(&data)))
+    }
+
+    /// The request of a story as it is stored.
+    pub(crate) fn store_request(&self, key: &RecordKey, plain: RequestDetails) -> Result<RequestDetails, VaultError> {
+        let encrypted = if plain.data.is_empty() { None } else { self.encrypt(key, Slot::Request, 0, &plain.data)? };
+        Ok(encrypted.map_or(plain, |data| RequestDetails { data: data.as_ref().into(), is_protected: true }))
+    }
+
+    /// The plain form of a story's request. Empty if it is erased.
+    pub(crate) fn read_request(&self, key: &RecordKey, story: &Story) -> Result<RequestDetails, VaultError> {
+        let (_, plain) = self.read(key, &StoredPayload::request(&story.request))?;
+        let plain = plain.filter(|_| !self.is_erased(key, story.began_at)).unwrap_or_default();
+        Ok(RequestDetails { data: plain.as_ref().into(), is_protected: false })
     }
 
     /// The response of a stored envelope. One that is erased, or whose key is destroyed, has only its status and headers
@@ -202,7 +221,7 @@ impl Vault {
             (false, Slot::Envelope(digest)) => {
                 return Ok((decode_envelope(bytes.clone(), &digest)?.status, Some(bytes)));
             }
-            (false, Slot::Checkpoint) => return Ok((0, Some(bytes))),
+            (false, Slot::Checkpoint | Slot::Request) => return Ok((0, Some(bytes))),
         };
         // The keys are in another group, which this node may apply later: unknown is not destroyed.
         if data_key_id > self.protection.keyring.as_ref().map_or(0, |keyring| keyring.last_key_id) {
@@ -218,5 +237,6 @@ fn context(key: &RecordKey, slot: Slot) -> Vec<u8> {
     match slot {
         Slot::Envelope(digest) => keys::envelope(key, &digest),
         Slot::Checkpoint => keys::record(key),
+        Slot::Request => keys::in_progress(key),
     }
 }

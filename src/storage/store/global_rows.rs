@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::group::require_parsed;
+use super::group::{HeldSince, require_parsed};
 use super::record_writes::RecordVersion;
 use super::{DueRecord, GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, EndpointName, Epoch, HomeId, RecordKey, TenantId};
@@ -209,14 +209,13 @@ impl GroupBatch {
     fn put_merged(&mut self, key: &RecordKey, before: Option<&MergedRecord>, after: Option<&MergedRecord>) {
         let expires_at = |record: &MergedRecord| -> Option<LogTime> { record.expires_at(key.time_ms()) };
         let is_in_progress =
-            |record: &MergedRecord| record.answer().is_none() && record.attempts.iter().any(|one| one.is_held());
+            |record: &MergedRecord| record.answer().is_none() && record.attempts.iter().any(|one| one.is_in_progress());
         let is_unfinished = |record: Option<&MergedRecord>| record.is_some_and(MergedRecord::may_be_unfinished);
         self.index_unfinished(key, is_unfinished(before), is_unfinished(after));
-        match (before.is_some_and(is_in_progress), after.is_some_and(is_in_progress)) {
-            (false, true) => self.put_part(key, RecordRow::Held, &[]),
-            (true, false) => self.delete_part(key, RecordRow::Held),
-            (true, true) | (false, false) => {}
-        }
+        self.index(key, RecordRow::InProgress, before.is_some_and(is_in_progress), after.is_some_and(is_in_progress));
+        let has_failed = |record: &MergedRecord| record.story.as_ref().is_some_and(|story| story.is_failure());
+        self.index(key, RecordRow::Failed, before.is_some_and(has_failed), after.is_some_and(has_failed));
+        self.count_held(key, before.and_then(merged_held_since), after.and_then(merged_held_since));
         self.needs_scrub = true;
         let expiry_before = before.and_then(expires_at);
         match after {
@@ -225,10 +224,11 @@ impl GroupBatch {
                 let answer = record.answer().map(|(_, completion)| completion.envelope);
                 self.records.put(key, expiry_before, RecordVersion { bytes, expires_at: expires_at(record), answer });
             }
-            None => {
-                let completions = before.into_iter().flat_map(MergedRecord::completions);
-                self.records.remove(key, expiry_before, completions.map(|(_, completion)| completion.envelope));
-            }
+            None => self.records.remove(key, expiry_before, before.into_iter().flat_map(MergedRecord::envelopes)),
         }
     }
+}
+
+pub(super) fn merged_held_since(record: &MergedRecord) -> HeldSince<'_> {
+    record.endpoint().zip(record.held_since())
 }

@@ -10,9 +10,12 @@ use super::record_writes::{RecordChanges, RecordVersion};
 use super::{Inner, StoreError};
 use crate::base::ids::{Digest, EndpointName, GroupId, PartitionCount, RecordKey, TenantId};
 use crate::base::limits;
+use crate::base::time::LogTime;
 use crate::rules::cluster_config::audit::AuditEntry;
 use crate::rules::cluster_config::usage::{PartitionUsage, RecordSize, Usage};
 use crate::rules::reservation::Record;
+use crate::rules::reservation::held::HeldChange;
+use crate::rules::reservation::record::RecordState;
 use crate::storage::codec::keys::{self, RecordRow};
 use crate::storage::codec::{self, pb};
 
@@ -48,6 +51,8 @@ pub struct GroupBatch {
     pub(super) records: RecordChanges,
     /// It may replace or remove a payload or a secret. Every change counts, except those with which a key is added.
     pub(super) needs_scrub: bool,
+    /// The keys that become held, or are no longer. They are only counted in memory.
+    held: Vec<HeldChange>,
 }
 
 /// Lengths of a row's key and value. Without a value the row is deleted.
@@ -116,7 +121,8 @@ impl GroupBatch {
 
     /// Writes a record and updates its indexes. `before` is the record that it replaces. Returns its size.
     pub fn put_record(&mut self, key: &RecordKey, before: Option<&Record>, after: &Record) -> RecordSize {
-        self.needs_scrub |= before.is_some_and(|record| record.checkpoint.is_some());
+        let has_request = |record: &Record| record.story.as_ref().is_some_and(|story| !story.request.data.is_empty());
+        self.needs_scrub |= before.is_some_and(|record| record.checkpoint.is_some() || has_request(record));
         let bytes = self.records.append(|bytes| codec::record::encode_to(after, bytes));
         let encoded = bytes.len();
         let answer = after.answer.map(|answer| answer.envelope);
@@ -124,22 +130,40 @@ impl GroupBatch {
         self.records.put(key, before.and_then(Record::expires_at), version);
         match (before.is_some_and(|record| record.active_grant().is_some()), after.active_grant().is_some()) {
             (false, true) => {
-                let key = self.append(|bytes| RecordRow::Held.append_key(key, bytes));
+                let key = self.append(|bytes| RecordRow::InProgress.append_key(key, bytes));
                 self.rows.push(RowLengths { key, value: Some(0), is_new: true });
             }
-            (true, false) => self.delete_part(key, RecordRow::Held),
+            (true, false) => self.delete_part(key, RecordRow::InProgress),
             (true, true) | (false, false) => {}
         }
         self.index_unfinished(key, before.is_some_and(Record::is_unfinished), after.is_unfinished());
+        self.index(key, RecordRow::Failed, before.is_some_and(Record::has_failed), after.has_failed());
+        self.count_held(key, before.and_then(held_since), held_since(after));
         size(key, after, encoded)
     }
 
     pub(super) fn index_unfinished(&mut self, key: &RecordKey, before: bool, after: bool) {
+        self.index(key, RecordRow::Unfinished, before, after);
+    }
+
+    /// Adds or removes the mark of a key in an index.
+    pub(super) fn index(&mut self, key: &RecordKey, mark: RecordRow<'_>, before: bool, after: bool) {
         match (before, after) {
-            (false, true) => self.put_part(key, RecordRow::Unfinished, &[]),
-            (true, false) => self.delete_part(key, RecordRow::Unfinished),
+            (false, true) => self.put_part(key, mark, &[]),
+            (true, false) => self.delete_part(key, mark),
             (true, true) | (false, false) => {}
         }
+    }
+
+    pub(super) fn count_held(&mut self, key: &RecordKey, before: HeldSince<'_>, after: HeldSince<'_>) {
+        for ((endpoint, began_at), is_added) in before.zip(Some(false)).into_iter().chain(after.zip(Some(true))) {
+            self.held.push(HeldChange { tenant: key.tenant.clone(), endpoint: endpoint.clone(), began_at, is_added });
+        }
+    }
+
+    /// Removes and returns the changes of held keys.
+    pub(crate) fn take_held(&mut self) -> Vec<HeldChange> {
+        std::mem::take(&mut self.held)
     }
 
     /// Writes an envelope under its digest.
@@ -158,8 +182,10 @@ impl GroupBatch {
         self.needs_scrub = true;
         self.records.remove(key, record.expires_at(), record.envelopes());
         self.index_unfinished(key, record.is_unfinished(), false);
+        self.index(key, RecordRow::Failed, record.has_failed(), false);
+        self.count_held(key, held_since(record), None);
         if record.active_grant().is_some() {
-            self.delete_part(key, RecordRow::Held);
+            self.delete_part(key, RecordRow::InProgress);
         }
     }
 
@@ -311,12 +337,14 @@ impl GroupStore {
         Ok(stored.map(|bytes| codec::decode_message("a group's state", bytes)).transpose()?)
     }
 
-    /// The keys in progress (not the held keys, whose outcome is unknown), in ascending order.
+    /// The keys in progress, in ascending order.
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn held_keys(&self) -> Result<Vec<RecordKey>, StoreError> {
-        self.rows(keys::all_held(), usize::MAX, |key, _| require_parsed(keys::parse_held(key), "an index"))
+    pub fn keys_in_progress(&self) -> Result<Vec<RecordKey>, StoreError> {
+        self.rows(keys::all_in_progress(), usize::MAX, |key, _| {
+            require_parsed(keys::parse_in_progress(key), "an index")
+        })
     }
 
     /// Sizes of the group's data, as RocksDB estimates them without a scan.
@@ -399,10 +427,17 @@ impl GroupStore {
     }
 }
 
+/// The endpoint of a held key, and when its request began. `None` for any other key.
+pub(super) type HeldSince<'a> = Option<(&'a EndpointName, LogTime)>;
+
+pub(super) fn held_since(record: &Record) -> HeldSince<'_> {
+    (record.state() == RecordState::OutcomeUnknown).then(|| (&record.endpoint, record.began_at().unwrap_or_default()))
+}
+
 /// Whether the row only points to a record, and has no value.
 const fn is_index(part: RecordRow<'_>) -> bool {
     match part {
-        RecordRow::Held | RecordRow::Unfinished | RecordRow::Expiry(_) => true,
+        RecordRow::InProgress | RecordRow::Unfinished | RecordRow::Failed | RecordRow::Expiry(_) => true,
         RecordRow::Record | RecordRow::Envelope(_) | RecordRow::Votes => false,
     }
 }

@@ -1,12 +1,17 @@
-//! Reads a tenant's records and indexes in the order of its keys, and builds the index of unfinished keys.
+//! Reads a tenant's records and indexes in the order of its keys, builds the index of unfinished keys, and counts
+//! the held ones.
 
 use bytes::Bytes;
 
-use super::group::require_parsed;
+use super::global_rows::merged_held_since;
+use super::group::{held_since, require_parsed};
 use super::{GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, RecordKey, TenantId};
+use crate::base::limits;
 use crate::rules::cluster_config::protection::KeySelection;
+use crate::rules::multi_region::storage::RowReader as _;
 use crate::rules::reservation::Record;
+use crate::rules::reservation::held::HeldKeys;
 use crate::storage::codec;
 use crate::storage::codec::keys::{self, KeyedRows};
 
@@ -101,14 +106,27 @@ impl GroupStore {
         Ok(found)
     }
 
-    /// The first tenant after the given one that has such a row.
-    ///
-    /// # Errors
-    /// If the disk fails or stored data is damaged.
-    pub fn next_tenant(&self, kind: KeyedRows, after: Option<&TenantId>) -> Result<Option<TenantId>, StoreError> {
-        let (first, end) = kind.all();
-        let start = after.map_or(first, |tenant| kind.of_tenant(tenant, "").1);
-        Ok(self.rows((start, end), 1, |key, _| Ok(require_parsed(kind.parse(key), "a record")?.tenant))?.pop())
+    /// Counts the held keys, from the index of unfinished ones. The group must not be written meanwhile.
+    pub(crate) fn count_held(&self) -> Result<HeldKeys, StoreError> {
+        let (mut held, mut after) = (HeldKeys::default(), None);
+        loop {
+            let (mut page, mut counted) = (
+                self.indexed_keys(KeyedRows::Unfinished, after.as_ref(), limits::SCAN_PAGE_ROWS)?,
+                GroupBatch::default(),
+            );
+            for key in &page {
+                if self.id().is_global() {
+                    counted.count_held(key, None, self.global().record(key)?.as_ref().and_then(merged_held_since));
+                } else {
+                    counted.count_held(key, None, self.record(key)?.as_ref().and_then(held_since));
+                }
+            }
+            counted.take_held().into_iter().for_each(|change| held.apply(change));
+            after = page.pop();
+            if after.is_none() {
+                return Ok(held);
+            }
+        }
     }
 
     /// Adds the changes to `batch` that replace the index of unfinished keys with one that is built from all records.

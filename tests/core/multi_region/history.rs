@@ -255,7 +255,8 @@ impl History {
         let stream = self.stream_of(of, epoch);
         let position = stream.position_before_first() + self.streams.get(&stream).map_or(0, Vec::len) as u64 + 1;
         let own = self.regions[of].records.entry(key.clone()).or_insert_with(|| MergedRecord::new(home())).clone();
-        let in_progress: Vec<&ReplicatedAttempt> = own.attempts.iter().filter(|attempt| attempt.is_held()).collect();
+        let in_progress: Vec<&ReplicatedAttempt> =
+            own.attempts.iter().filter(|attempt| attempt.is_in_progress()).collect();
         let open: Vec<&ReplicatedAttempt> = own.attempts.iter().filter(|one| one.completions().is_empty()).collect();
         let all = self.tokens(key);
         let picked = |list: &[&ReplicatedAttempt]| {
@@ -265,7 +266,7 @@ impl History {
             What::Grant => {
                 let fencing = FencingToken { epoch, sequence: position };
                 let token = GrantName::new(fencing, &region(REGIONS[of]));
-                Some(attempt(token, flagged, ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 }))
+                Some(attempt(token, flagged, ReplicatedPhase::InProgress { lease_ms: 500, lease_revision: 0 }))
             }
             What::Lapse => {
                 picked(&in_progress).map(|attempt| ReplicatedAttempt { phase: ReplicatedPhase::Lapsed, ..attempt })
@@ -285,8 +286,14 @@ impl History {
         let Some(changed) = changed else { return };
         let record = self.regions[of].records.entry(key.clone()).or_insert_with(|| MergedRecord::new(home()));
         drop(record.merge_attempt(changed.clone(), &DecisionLimits::STANDARD));
-        let change =
-            KeyChange { key: key.clone(), attempts: vec![changed], checkpoint_update: None, is_registered: false };
+        let change = KeyChange {
+            key: key.clone(),
+            attempts: vec![changed],
+            checkpoint_update: None,
+            is_registered: false,
+            retracted: Vec::new(),
+            story: None,
+        };
         self.push(stream, StreamChange::Key(Box::new(change)));
     }
 
@@ -372,7 +379,7 @@ impl History {
         let stream = self.stream_of(of, epoch);
         let up_to = self.streams.get(&stream).map_or(0, Vec::len) as u64;
         let regional = &mut self.regions[of];
-        let ended = |record: &MergedRecord| record.attempts.iter().all(|attempt| !attempt.is_held());
+        let ended = |record: &MergedRecord| record.attempts.iter().all(|attempt| !attempt.is_in_progress());
         let keys: Vec<RecordKey> =
             self.keys.iter().filter(|key| regional.records.get(*key).is_none_or(ended)).cloned().collect();
         keys.iter().for_each(|key| drop(regional.records.remove(key)));

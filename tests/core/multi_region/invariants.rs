@@ -168,7 +168,7 @@ impl HomeHistoryChecker {
                 let in_global_tail = is_tail && self.global_since.is_some_and(|since| id.epoch >= since);
                 let first =
                     attempt.token.fencing.epoch == id.epoch && evidence.iter().all(|one| one.token != attempt.token);
-                let void = in_global_tail && first && attempt.is_held();
+                let void = in_global_tail && first && attempt.is_in_progress();
                 let phase = if void { ReplicatedPhase::Released } else { attempt.phase.clone() };
                 evidence.push(ReplicatedAttempt { phase, ..attempt.clone() });
             }
@@ -189,7 +189,7 @@ impl HomeHistoryChecker {
             let record = &applied.before.records[key];
             let lapsed = record.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed);
             let ran = record.completions().next().is_some();
-            let in_progress = record.attempts.iter().any(|one| one.is_held() && one.token.region.is_none());
+            let in_progress = record.attempts.iter().any(|one| one.is_in_progress() && one.token.region.is_none());
             let ended = ran || !(in_progress || lapsed);
             let home = home_of(after).ok_or("a record without a home")?;
             let settled = home.ended.iter().all(|ended| ended.epoch.0 < key.key.mint_epoch());
@@ -270,17 +270,19 @@ impl HomeHistoryChecker {
                         });
                         here || in_ledger(Some(one.envelope))
                     }),
-                    ReplicatedPhase::Held { .. } => {
+                    ReplicatedPhase::InProgress { .. } => {
                         known.is_some() || in_ledger(None) || was_released(evidence, &sent.token)
                     }
                     ReplicatedPhase::Lapsed => {
-                        known.is_some_and(|known| !known.is_held())
+                        known.is_some_and(|known| !known.is_in_progress())
                             || in_ledger(None)
                             || was_released(evidence, &sent.token)
                     }
                     // A released grant that made room for others is forgotten, and an older mutation of it may arrive
                     // later.
-                    ReplicatedPhase::Released => known.is_none_or(|known| !known.is_held()) || is_full(record, limits),
+                    ReplicatedPhase::Released => {
+                        known.is_none_or(|known| !known.is_in_progress()) || is_full(record, limits)
+                    }
                 };
                 must(is_kept, "no evidence is lost")?;
             }

@@ -46,7 +46,8 @@ fn completion() -> impl Strategy<Value = Completion> {
 
 fn phase() -> impl Strategy<Value = ReplicatedPhase> {
     prop_oneof![
-        (0..3_u32).prop_map(|lease_revision| ReplicatedPhase::Held { lease_ms: 500 + lease_revision, lease_revision }),
+        (0..3_u32)
+            .prop_map(|lease_revision| ReplicatedPhase::InProgress { lease_ms: 500 + lease_revision, lease_revision }),
         Just(ReplicatedPhase::Lapsed),
         Just(ReplicatedPhase::Released),
         proptest::collection::vec(completion(), 1..4).prop_map(ReplicatedPhase::Completed),

@@ -22,7 +22,7 @@ mod orders;
 mod render;
 mod round_trip;
 mod routes;
-mod samples;
+pub(crate) mod samples;
 mod script;
 mod scripts;
 mod stored;

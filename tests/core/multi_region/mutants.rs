@@ -296,7 +296,7 @@ caught! {
         let mut world = world.clone();
         if matches!(command, GlobalCommand::Sweep(_)) {
             let attempts = world.records.values_mut().flat_map(|record| &mut record.attempts);
-            attempts.filter(|attempt| attempt.is_held()).for_each(|attempt| attempt.phase = ReplicatedPhase::Released);
+            attempts.filter(|attempt| attempt.is_in_progress()).for_each(|attempt| attempt.phase = ReplicatedPhase::Released);
         }
         core(&world, command, context)
     };

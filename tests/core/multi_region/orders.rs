@@ -47,7 +47,14 @@ fn written(evidence: &[(usize, usize, ReplicatedAttempt)]) -> Written {
         let here = evidence.iter().filter(|(stream, _, _)| *stream == place);
         let keys = here.map(|(_, key, attempt)| {
             let (key, attempts) = (record_key(["a", "b"][*key]), vec![attempt.clone()]);
-            StreamChange::Key(Box::new(KeyChange { key, attempts, checkpoint_update: None, is_registered: false }))
+            StreamChange::Key(Box::new(KeyChange {
+                key,
+                attempts,
+                checkpoint_update: None,
+                is_registered: false,
+                retracted: Vec::new(),
+                story: None,
+            }))
         });
         let seal = (id.epoch != LOCAL_EPOCH).then_some(StreamChange::Seal);
         let changes: Vec<StreamChange> = keys.chain(seal).collect();
@@ -166,9 +173,9 @@ fn any_order_of_deliveries_ends_in_the_same_state() {
             let differ = standing[0].symmetric_difference(&standing[1]);
             for subject in differ {
                 let Subject::Loser { token, envelopes } = subject else { panic!("{subject:?}") };
-                let is_open = record
-                    .get(token)
-                    .is_some_and(|one| matches!(one.phase, ReplicatedPhase::Lapsed | ReplicatedPhase::Held { .. }));
+                let is_open = record.get(token).is_some_and(|one| {
+                    matches!(one.phase, ReplicatedPhase::Lapsed | ReplicatedPhase::InProgress { .. })
+                });
                 proptest::prop_assert!(is_open && envelopes.is_empty(), "{:?}", subject);
                 proptest::prop_assert!(!record.losers().contains_key(token));
             }

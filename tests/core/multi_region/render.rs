@@ -173,8 +173,8 @@ fn winner(winner: Option<&Winner>) -> String {
 
 fn attempt(attempt: &ReplicatedAttempt) -> String {
     let phase = match &attempt.phase {
-        ReplicatedPhase::Held { lease_revision: 0, .. } => "held".to_owned(),
-        ReplicatedPhase::Held { lease_revision, .. } => format!("held/{lease_revision}"),
+        ReplicatedPhase::InProgress { lease_revision: 0, .. } => "held".to_owned(),
+        ReplicatedPhase::InProgress { lease_revision, .. } => format!("held/{lease_revision}"),
         ReplicatedPhase::Lapsed => "lapsed".to_owned(),
         ReplicatedPhase::Released => "released".to_owned(),
         ReplicatedPhase::Completed(all) => all.iter().map(completion).collect::<Vec<_>>().join(" "),

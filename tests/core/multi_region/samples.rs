@@ -60,7 +60,7 @@ fn attempt(token: GrantName, phase: ReplicatedPhase) -> ReplicatedAttempt {
 /// A grant in every phase, in ascending order of tokens. The first one is `local`.
 fn attempts() -> Vec<ReplicatedAttempt> {
     let completion = |late| Completion { envelope: ENVELOPE, commit: commit(3, 52), late, completed_at: at(2) };
-    let in_progress = ReplicatedPhase::Held { lease_ms: 30_000, lease_revision: 2 };
+    let in_progress = ReplicatedPhase::InProgress { lease_ms: 30_000, lease_revision: 2 };
     vec![
         attempt(token(0, 7, "us-2"), ReplicatedPhase::Completed(vec![completion(false), completion(true)])),
         attempt(token(3, 10, "eu-1"), ReplicatedPhase::Lapsed),
@@ -80,7 +80,14 @@ fn placed() -> CheckpointUpdate {
 pub(crate) fn changes() -> Vec<StreamChange> {
     let gone = CheckpointUpdate { commit: commit(0, 51), checkpoint: None };
     let changed = |attempts, placed| {
-        StreamChange::Key(Box::new(KeyChange { key: key(), attempts, checkpoint_update: placed, is_registered: false }))
+        StreamChange::Key(Box::new(KeyChange {
+            key: key(),
+            attempts,
+            checkpoint_update: placed,
+            is_registered: false,
+            retracted: Vec::new(),
+            story: None,
+        }))
     };
     vec![changed(attempts(), Some(placed())), changed(Vec::new(), Some(gone)), StreamChange::Seal]
 }
@@ -164,6 +171,8 @@ pub(crate) fn batch() -> Batch {
             checkpoint,
             is_newer_checkpoint: !answered,
             answered,
+            retracted: Vec::new(),
+            story: None,
         };
         LogOperation::Import(Box::new(ImportOperation {
             key: key(),
@@ -275,6 +284,8 @@ pub(crate) fn records() -> [MergedRecord; 2] {
             not_kept,
             changed_at,
             is_registered: false,
+            retracted: BTreeSet::new(),
+            story: None,
         },
         only,
     ]

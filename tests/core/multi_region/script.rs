@@ -325,6 +325,8 @@ impl Run {
             attempts,
             checkpoint_update: placed,
             is_registered: false,
+            retracted: Vec::new(),
+            story: None,
         }))
     }
 }
@@ -333,8 +335,8 @@ fn grant(of: &str, phase: &str, here: &CommitPosition, now: LogTime) -> Replicat
     let flagged = (!of.ends_with('?')).then_some(of.ends_with('!'));
     let token = named(of.trim_end_matches(['!', '?']), here.region.as_str());
     let phase = match phase.split_once('=').unwrap_or((phase, "")) {
-        ("held", _) => ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 },
-        ("held/1", _) => ReplicatedPhase::Held { lease_ms: 500, lease_revision: 1 },
+        ("held", _) => ReplicatedPhase::InProgress { lease_ms: 500, lease_revision: 0 },
+        ("held/1", _) => ReplicatedPhase::InProgress { lease_ms: 500, lease_revision: 1 },
         ("lapsed", _) => ReplicatedPhase::Lapsed,
         ("released", _) => ReplicatedPhase::Released,
         ("done", "") => ReplicatedPhase::Completed(Vec::new()),

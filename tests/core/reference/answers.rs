@@ -27,6 +27,7 @@ impl FactLog {
         match &command.kind {
             CommandKind::Reserve(_) => stale,
             CommandKind::Presume(_) => unreachable!("a random history has one region"),
+            CommandKind::Correct(_) => unreachable!("corrections have a model of their own"),
             CommandKind::Complete(complete) => self.complete(complete, context),
             CommandKind::Release { token } => {
                 if runs(*token) || self.ran_out_last(*token) || self.is_released(*token) {
@@ -35,7 +36,7 @@ impl FactLog {
                     stale
                 }
             }
-            CommandKind::Extend { token, lease_ms } => {
+            CommandKind::Extend { token, lease_ms, .. } => {
                 if runs(*token) {
                     KeyReply::Extended { lease_ms: *lease_ms }
                 } else {
@@ -137,7 +138,7 @@ impl FactLog {
             RecordState::Lapsed if scope != ClaimScope::OutcomeUnknown => ran,
             RecordState::Released if scope == ClaimScope::Unfinished => self.checkpoint().map(|(_, request)| request),
             RecordState::Absent
-            | RecordState::Held
+            | RecordState::InProgress
             | RecordState::Lapsed
             | RecordState::Released
             | RecordState::Completed => None,
@@ -249,7 +250,7 @@ impl FactLog {
             (CommandKind::Release { token }, KeyReply::Released) if !back => add(*token, FactKind::Released),
             (CommandKind::Void { token }, KeyReply::Voided) => add(*token, FactKind::Voided),
             (CommandKind::Lapse { token, .. }, KeyReply::Lapsed) => add(*token, FactKind::Lapsed),
-            (CommandKind::Extend { token, lease_ms }, KeyReply::Extended { .. }) => {
+            (CommandKind::Extend { token, lease_ms, .. }, KeyReply::Extended { .. }) => {
                 add(*token, FactKind::Extended(*lease_ms))
             }
             (CommandKind::Checkpoint { token, checkpoint }, KeyReply::Checkpointed) => {

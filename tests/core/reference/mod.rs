@@ -331,7 +331,7 @@ impl FactLog {
         match (self.facts.is_empty(), self.first_outcome().is_some(), self.runner().is_some(), unknown) {
             (true, _, _, _) => RecordState::Absent,
             (_, true, _, _) => RecordState::Completed,
-            (_, _, true, _) => RecordState::Held,
+            (_, _, true, _) => RecordState::InProgress,
             (_, _, _, true) if self.holds() => RecordState::OutcomeUnknown,
             (_, _, _, true) => RecordState::Lapsed,
             (_, _, _, false) => RecordState::Released,
@@ -344,7 +344,7 @@ impl FactLog {
 
     fn expires_at(&self, key_time_ms: Option<u64>) -> Option<LogTime> {
         match self.state() {
-            RecordState::Absent | RecordState::Held | RecordState::OutcomeUnknown => None,
+            RecordState::Absent | RecordState::InProgress | RecordState::OutcomeUnknown => None,
             RecordState::Completed => self.answer(key_time_ms).map(|answer| answer.expires_at),
             RecordState::Lapsed | RecordState::Released => {
                 let end = self.facts.iter().rev().find(|fact| {

@@ -97,7 +97,7 @@ pub fn entries(bytes: &[u8]) {
 pub fn places(bytes: &[u8]) {
     let found = [
         keys::parse_record(bytes).map(|key| keys::record(&key)),
-        keys::parse_held(bytes).map(|key| keys::held(&key)),
+        keys::parse_in_progress(bytes).map(|key| keys::in_progress(&key)),
         keys::parse_expiry(bytes).map(|(at, key)| keys::expiry(at, &key)),
         keys::parse_usage(bytes).map(|(tenant, endpoint)| keys::usage(&tenant, &endpoint)),
         keys::parse_horizon(bytes).map(|(tenant, endpoint)| keys::horizon(&tenant, &endpoint)),

@@ -10,6 +10,7 @@
 //! * `defaults`: a gateway without settings
 //! * `dispositions`: upstreams that choose what happens to a key
 //! * `grpc_calls`: deadlines, gRPC-Web, and messages that are serialized anew
+//! * `held_keys`: the story of a request without an outcome
 //! * `hostile`: refused requests
 //! * `http2`: HTTP/2 upstreams
 //! * `in_force`: what the gateway and `ctl` say about protection
@@ -40,6 +41,7 @@ mod dispositions;
 mod fingerprints;
 mod forwarding;
 mod grpc_calls;
+mod held_keys;
 mod hostile;
 mod http2;
 mod in_force;

@@ -10,7 +10,7 @@
 //! | `scenarios`, `founding`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
 //! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
 //! | `absences` | a node or region returns, within the kept log and beyond it |
-//! | `addresses`, `strangers`, `verdicts` | nodes at new addresses; mistaken restores and other clusters; wrong verdicts |
+//! | `addresses`, `strangers`, `verdicts`, `corrections` | nodes at new addresses; mistaken restores and other clusters; wrong verdicts, and their correction |
 //! | `health` | the judgement of each node, compared with what new keys get there |
 //! | `slow_disks` | disks whose syncs are slow or hang |
 //! | `replacement` | an operator replaces a lost region, beside random cuts |
@@ -21,6 +21,7 @@ mod absences;
 mod addresses;
 mod bursts;
 mod checker;
+mod corrections;
 mod disk;
 mod doubt;
 mod environment;

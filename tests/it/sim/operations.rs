@@ -124,8 +124,9 @@ pub(super) async fn exchange(
             Ok(if is_done { OperationOutcome::Released } else { OperationOutcome::StaleToken }.into())
         }
         Operation::Extend(permit) => {
-            let answer =
-                client.extend(api::ExtendRequest { tenant, key, token: permit.text.clone(), lease_ms }).await?;
+            let answer = client
+                .extend(api::ExtendRequest { tenant, key, token: permit.text.clone(), lease_ms, ..Default::default() })
+                .await?;
             let is_done = matches!(answer.outcome, Some(api::extend_response::Outcome::Extended(_)));
             Ok(if is_done { OperationOutcome::Extended } else { OperationOutcome::StaleToken }.into())
         }

@@ -40,7 +40,7 @@ async fn expect_reports(world: &World, node: u64, keys: &[String], words: &[&str
 
 /// Resolves four keys of `eu` as paid while it is cut off. Their services report a refusal to `eu`, no execution, another
 /// body, and the same response. Returns when `eu` acts for its home again.
-async fn resolve_during_outage(regions: &Regions) -> anyhow::Result<[String; 4]> {
+pub(super) async fn resolve_during_outage(regions: &Regions) -> anyhow::Result<[String; 4]> {
     let (world, eu) = (&regions.world, regions.at(1)?);
     let keys = [uuid(), uuid(), uuid(), uuid()];
     let grants = grant(regions, &keys).await?;

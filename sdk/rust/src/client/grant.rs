@@ -42,6 +42,8 @@ pub struct Grant {
     attempt: u32,
     checkpoint: Option<Checkpoint>,
     possible_duplicate: bool,
+    /// If the lease ends without an outcome, the key is held.
+    pub(super) holds: bool,
     repeated: bool,
     lease: Duration,
     start_by: Moment,
@@ -109,6 +111,7 @@ impl Grant {
             attempt: granted.attempt,
             checkpoint: granted.checkpoint.map(Checkpoint::from_message),
             possible_duplicate: granted.possible_duplicate,
+            holds: granted.holds,
             repeated: granted.repeated,
             lease: from_millis(granted.lease_ms),
             start_by: until.start_by.min(until.finish_by),
@@ -346,15 +349,26 @@ impl Grant {
     /// # Errors
     /// If the store did not confirm. Assume that the lease was not extended.
     pub async fn extend(&self, lease: Duration) -> Result<UpdateOutcome, Error> {
+        self.extend_with_cause(lease, "").await
+    }
+
+    /// Like [`Grant::extend`], for an attempt that has ended without an outcome: the key lapses after `lease`. An operator
+    /// sees `cause`, which is `timeout`, `disconnect`, `exception` and its type, or `status` and its number.
+    ///
+    /// # Errors
+    /// If the store did not confirm.
+    pub async fn extend_with_cause(&self, lease: Duration, cause: &str) -> Result<UpdateOutcome, Error> {
+        let here = self.extend_here(lease, cause);
         match &self.second {
-            None => self.extend_here(lease).await,
-            Some(second) => Box::pin(update_in_both(self.extend_here(lease), second.extend_here(lease))).await,
+            None => here.await,
+            Some(second) => Box::pin(update_in_both(here, second.extend_here(lease, cause))).await,
         }
     }
 
-    async fn extend_here(&self, lease: Duration) -> Result<UpdateOutcome, Error> {
+    async fn extend_here(&self, lease: Duration, cause: &str) -> Result<UpdateOutcome, Error> {
         let GrantId { tenant, key, token, .. } = self.id.clone();
-        let call = Call::Extend(v1::ExtendRequest { tenant, key, token, lease_ms: millis(lease) });
+        let call =
+            Call::Extend(v1::ExtendRequest { tenant, key, token, lease_ms: millis(lease), cause: cause.to_owned() });
         let answered = self.client.call(call, self.call_options()).await?;
         let Answer::Extend(v1::ExtendResponse { outcome: Some(outcome), .. }) = answered.response else {
             return Err(unknown_outcome());

@@ -72,6 +72,7 @@ impl Client {
             verdict: Some(v1::resolve_request::Verdict::NotExecuted(v1::NotExecuted {})),
             actor: actor.to_owned(),
             reason: reason.to_owned(),
+            corrects: None,
         };
         let options = CallOptions::on(self.partition(claim.tenant(), claim.key()));
         let answer = self.call(Call::Resolve(request), options).await?.response;

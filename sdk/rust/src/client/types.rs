@@ -101,6 +101,12 @@ impl Reserve {
         self
     }
 
+    /// Sets the id under which the service logs the request. If the key is held, an operator finds the request by it.
+    pub fn correlation_id(mut self, id: impl Into<String>) -> Self {
+        self.request.correlation_id = id.into();
+        self
+    }
+
     /// Passes the HTTP request itself, for the store to compute its fingerprint, in the version of its settings.
     pub fn request(
         mut self,

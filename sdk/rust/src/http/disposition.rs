@@ -23,3 +23,24 @@ pub struct TriedBefore;
 /// applies if a response breaks off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grace(pub Duration);
+
+/// Response extension, set by a proxy together with [`Disposition::Lapses`]: why it has no response of its upstream. The store
+/// shows that as the cause of a held key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interruption {
+    /// The upstream did not answer in time.
+    Timeout,
+    /// The connection broke, so no response will follow.
+    Disconnect,
+}
+
+impl Interruption {
+    /// The cause, as the store shows it.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Timeout => "timeout",
+            Self::Disconnect => "disconnect",
+        }
+    }
+}

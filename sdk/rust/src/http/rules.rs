@@ -539,7 +539,7 @@ impl Rules {
     pub fn stores_header(&self, name: &HeaderName) -> bool {
         [http::header::CONTENT_TYPE, http::header::CONTENT_ENCODING].contains(name)
             || self.headers.contains(name.as_str())
-            || (name != http::header::SET_COOKIE && self.headers.contains(ALL_HEADERS))
+            || (!super::is_credential(name.as_str()) && self.headers.contains(ALL_HEADERS))
     }
 
     /// Returns the maximum size of a request body that is compared whole, in bytes.

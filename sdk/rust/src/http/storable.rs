@@ -1,6 +1,6 @@
 //! Which statuses and headers of a response are stored by default, and which headers never are.
 
-/// In a list of stored headers, stands for all that can be stored, except `set-cookie`. It is the default.
+/// In a list of stored headers, stands for all that can be stored, except [credentials](is_credential). It is the default.
 pub const ALL_HEADERS: &str = "*";
 
 /// Statuses that are not stored by default. After all but 408 the client sends the same key again, and the request has
@@ -45,6 +45,30 @@ pub const NEVER_STORED: [&str; 28] = [
 
 /// Prefixes of the protocol's own headers. Headers of the application with these prefixes are not stored.
 const OWN_PREFIXES: [&str; 4] = ["holdfast-", "idempotency-", "idempotent-", "repeatability-"];
+
+/// Endings of the names of response headers that hand out a credential.
+const CREDENTIALS: [&str; 13] = [
+    "access-token",
+    "api-key",
+    "auth-token",
+    "authorization",
+    "csrf-token",
+    "id-token",
+    "jwt",
+    "refresh-token",
+    "security-token",
+    "session-token",
+    "set-cookie",
+    "subject-token",
+    "xsrf-token",
+];
+
+/// Returns true if a response header hands out a credential, so that it is stored only if it is named. Whoever may look up
+/// keys, or has a backup, could otherwise act as the caller.
+#[must_use]
+pub fn is_credential(name: &str) -> bool {
+    CREDENTIALS.iter().any(|ending| name.ends_with(ending))
+}
 
 /// Returns true if a response header is never stored under its name. See [`NEVER_STORED`].
 #[must_use]

@@ -66,7 +66,6 @@ const TRAILER_PREFIX: &str = "holdfast-trailer-";
 const UNAVAILABLE: &str = "holdfast-replay-unavailable";
 const SHA256: &str = "holdfast-body-sha256";
 /// Marks a stored failure, whose work may have happened.
-#[cfg(feature = "tower")]
 const OUTCOME: &str = "holdfast-outcome";
 /// The SHA-256 of a whole request body, of which the store has compared only the beginning.
 #[cfg(feature = "tower")]
@@ -136,7 +135,13 @@ pub(crate) fn mark_unknown_outcome(envelope: Envelope) -> Envelope {
 /// Whether an envelope has the mark of [`mark_unknown_outcome`].
 #[cfg(feature = "tower")]
 pub(crate) fn is_unknown_outcome(envelope: &Envelope) -> bool {
-    envelope.headers.iter().any(|(name, value)| name == OUTCOME && value == "unknown")
+    envelope.headers.iter().any(|(name, value)| is_outcome_mark(name, value))
+}
+
+/// Whether a header of an envelope marks it as that of a failure whose work may have happened.
+#[must_use]
+pub fn is_outcome_mark(name: &str, value: &[u8]) -> bool {
+    name == OUTCOME && value == b"unknown"
 }
 
 /// Decodes an envelope, and drops headers that are never stored, since other clients may have stored them. `None` if it

@@ -56,12 +56,18 @@ impl ClientCertificate {
     }
 }
 
+/// Request extension: the id under which the service will log the request, if no header of the request has one. If its key
+/// is held, an operator finds the request by it.
+#[derive(Clone, Debug)]
+pub struct CorrelationId(pub String);
+
 /// The parts of a request that it may be compared by.
 #[derive(Clone, Debug)]
 pub(super) struct ComparedRequest {
     method: Method,
     uri: Uri,
     headers: HeaderMap,
+    made_id: Option<CorrelationId>,
     body: Bytes,
     length: ComparedLength,
 }
@@ -190,6 +196,9 @@ impl ReserveInput {
         let mut reserve = reserve.wait(wait).on_behalf_of(endpoint.client_version.as_str());
         reserve.fails_closed = endpoint.fails_closed();
         reserve.is_new_request = true;
+        if let Some(id) = self.compared.correlation_id() {
+            reserve = reserve.correlation_id(id);
+        }
         if let Some(caller) = self.caller {
             reserve = reserve.caller(caller.digest, self.is_shared);
         }
@@ -210,11 +219,19 @@ impl ComparedRequest {
             // By its name this counts as a secret credential. Only the copy has it, not the application's request.
             headers.append("auth-client-certificate", digest.clone());
         }
-        Self { method: parts.method.clone(), uri: parts.uri.clone(), headers, body, length }
+        let made_id = parts.extensions.get().cloned();
+        Self { made_id, method: parts.method.clone(), uri: parts.uri.clone(), headers, body, length }
     }
 
     pub(super) const fn headers(&self) -> &HeaderMap {
         &self.headers
+    }
+
+    /// The id under which the service probably logs the request.
+    fn correlation_id(&self) -> Option<&str> {
+        let header = |name: &str| self.headers.get(name)?.to_str().ok();
+        let named = ["correlation-id", "x-correlation-id", "x-request-id"].into_iter().find_map(header);
+        named.or_else(|| header("traceparent")?.split('-').nth(1)).or(self.made_id.as_ref().map(|id| id.0.as_str()))
     }
 
     pub(super) fn path(&self) -> &str {

@@ -23,16 +23,14 @@ use super::protected_request::CallerResult;
 use super::service::Endpoint;
 use super::{cookies, redirect};
 use crate::client::clock::Moment;
-use crate::client::lease_keepalive::{extend_to, with_keepalive};
+use crate::client::lease_keepalive::{SHORTEST_LEASE, extend_to, report_cause, with_keepalive};
 use crate::client::{Envelope, Error, Grant, UpdateOutcome};
 use crate::http::{
-    Disposition, Ending, Grace, OnLapse, REQUEST_SHA256, Refusal, Reply, ResponseHeaders, Rules, Status, TriedBefore,
-    Unavailable, encode_outcome, encode_response, grpc, hex, is_unknown_outcome, mark_unknown_outcome,
+    Disposition, Ending, Grace, Interruption, OnLapse, REQUEST_SHA256, Refusal, Reply, ResponseHeaders, Rules, Status,
+    TriedBefore, Unavailable, encode_outcome, encode_response, grpc, hex, is_unknown_outcome, mark_unknown_outcome,
     web_status_fields,
 };
 
-/// The shortest lease of the store. The attempt of a failed request lapses after it, which flags the next one.
-const SHORTEST_LEASE: Duration = Duration::from_millis(50);
 /// Failed attempts after this one are released, if they are flagged: a record keeps 64 attempts that lapsed and then
 /// refuses further ones, and the earlier ones flag every later grant anyway.
 const MAX_LAPSING_ATTEMPT: u32 = 32;
@@ -74,6 +72,7 @@ impl ExecutedRequest {
         self.may_have_executed = parts.extensions.remove::<TriedBefore>().is_some();
         self.grace = parts.extensions.remove::<Grace>().map(|Grace(grace)| grace).unwrap_or_default();
         let late = parts.extensions.remove::<LateResponse<R>>();
+        let interruption = parts.extensions.remove::<Interruption>();
         let is_grpc = grpc::is_grpc(&parts.headers) && parts.status.is_success();
         // The response is no answer to the whole request, which the caller sends next, and the part that was read may
         // have had effects. But a size limit in front of the layer also breaks the body, and every retry gets its 413.
@@ -95,7 +94,9 @@ impl ExecutedRequest {
             }
             Some(Ending::Lapses) => {
                 let kept = Moment::now().plus(self.grace);
-                self.lapse_and_respond(parts, LayerBody::unbuffered(body), chosen.is_some(), caller).await;
+                let interruption = interruption.or(is_broken.then_some(Interruption::Disconnect));
+                let cause = self.cause(interruption, parts.status, chosen);
+                self.lapse_and_respond(parts, LayerBody::unbuffered(body), (cause, chosen.is_some()), caller).await;
                 let left = kept.since(Moment::now());
                 let response = tokio::time::timeout(left, late?.response()).await.ok()??;
                 return Some((self, response));
@@ -109,6 +110,13 @@ impl ExecutedRequest {
         let Endpoint { shared, rules, .. } = &*self.endpoint;
         self.endpoint.report(Verdict::Died, None);
         if self.progress.is_broken() || self.is_saga_unfinished() || Ending::of_exception(rules) == Ending::Lapses {
+            let cause = match &failure {
+                _ if self.progress.is_broken() => Interruption::Disconnect.as_str().to_owned(),
+                Err(_) => "exception panic".to_owned(),
+                Ok(_) => format!("exception {}", std::any::type_name::<E>()),
+            };
+            let reporting = report_cause(&self.grant, &cause, Duration::ZERO);
+            let _lapses_without_it = tokio::time::timeout(shared.record_limit, reporting).await;
             return drop(caller.send(failure));
         }
         let problem = self.endpoint.problem(&Refusal::HandlerFailed, &Refusal::HandlerFailed.detail(), false, None);
@@ -125,6 +133,13 @@ impl ExecutedRequest {
         if is_late {
             let _lapses = recording.await;
         }
+    }
+
+    /// Why the attempt has no outcome. `None` if the application only leaves its completion to others, or to its retry.
+    fn cause(&self, interruption: Option<Interruption>, status: StatusCode, chosen: Option<Ending>) -> Option<String> {
+        let is_left = status.as_u16() < 400 && (chosen.is_some() || self.is_saga_unfinished());
+        let by_status = (!is_left).then(|| format!("status {}", status.as_u16()));
+        interruption.map(|interruption| interruption.as_str().to_owned()).or(by_status)
     }
 
     fn is_saga_unfinished(&self) -> bool {
@@ -197,7 +212,8 @@ impl ExecutedRequest {
                     return self.record(Some(Unavailable::Streaming), outcome, parts, body, caller).await;
                 }
                 // A handler may send its head before its effect, so the status proves nothing.
-                self.lapse_and_respond(parts, body, true, caller).await;
+                let cause = self.cause(Some(Interruption::Disconnect), parts.status, chosen);
+                self.lapse_and_respond(parts, body, (cause, true), caller).await;
             }
         }
     }
@@ -232,7 +248,10 @@ impl ExecutedRequest {
                 self.respond(status, parts, body, caller);
             }
             Ending::Released | Ending::Failed => self.release_and_respond(ending, parts, body, caller).await,
-            Ending::Lapses => self.lapse_and_respond(parts, body, chosen.is_some(), caller).await,
+            Ending::Lapses => {
+                let cause = self.cause(None, parts.status, chosen);
+                self.lapse_and_respond(parts, body, (cause, chosen.is_some()), caller).await;
+            }
         }
     }
 
@@ -263,6 +282,7 @@ impl ExecutedRequest {
             None if is_done => (self.ending(&head, None, None), None),
             Some(StreamEnd::Broken) | None => (Ending::Lapses, None),
         };
+        let interruption = (sha256.is_none() && ending == Ending::Lapses).then_some(Interruption::Disconnect);
         let ending = chosen.unwrap_or(ending);
         let outcome = self.annotate(encode_outcome(head.status, why, sha256), ending);
         let (status, error) = match ending {
@@ -273,7 +293,7 @@ impl ExecutedRequest {
             Ending::Refused => (self.refuse(outcome).await, None),
             Ending::Released | Ending::Failed => (self.release(ending).await, None),
             Ending::Lapses => {
-                self.extend_for_grace().await;
+                self.let_lapse(self.cause(interruption, head.status, chosen).as_deref(), true).await;
                 (Status::Unknown, None)
             }
         };
@@ -371,8 +391,8 @@ impl ExecutedRequest {
 
     async fn release(&self, ending: Ending) -> Status {
         if self.may_have_executed {
-            let _lapses_earlier =
-                tokio::time::timeout(self.endpoint.shared.record_limit, self.extend_for_grace()).await;
+            let lapsing = self.let_lapse(Some(Interruption::Disconnect.as_str()), true);
+            let _lapses_earlier = tokio::time::timeout(self.endpoint.shared.record_limit, lapsing).await;
             return Status::Unknown;
         }
         let releasing = match ending == Ending::Failed {
@@ -396,7 +416,7 @@ impl ExecutedRequest {
         &self,
         mut parts: Parts,
         body: LayerBody<R>,
-        may_still_work: bool,
+        (cause, may_still_work): (Option<String>, bool),
         caller: ResponseSender<R, E>,
     ) where
         R: Body,
@@ -404,11 +424,7 @@ impl ExecutedRequest {
         self.endpoint.report(Verdict::Answered(Status::Unknown), None);
         self.add_headers(Status::Unknown, None, None, false, &mut parts);
         let response = Response::from_parts(parts, body);
-        if !may_still_work || self.grace.is_zero() {
-            let _gone = caller.send(Ok(Ok(response)));
-            return;
-        }
-        let mut outlasting = std::pin::pin!(self.extend_for_grace());
+        let mut outlasting = std::pin::pin!(self.let_lapse(cause.as_deref(), may_still_work));
         let extended = tokio::time::timeout(self.endpoint.shared.record_limit, outlasting.as_mut()).await;
         let _gone = caller.send(Ok(Ok(response)));
         if extended.is_err() {
@@ -416,10 +432,13 @@ impl ExecutedRequest {
         }
     }
 
-    /// Extends the lease for the grace period, limited by the work limit.
-    async fn extend_for_grace(&self) {
-        let grace = self.grace.min(self.until.since(Moment::now()));
-        extend_to(&self.grant, grace).await;
+    /// Reports the cause, and extends the lease for the grace period if the work may continue, limited by the work limit.
+    async fn let_lapse(&self, cause: Option<&str>, may_still_work: bool) {
+        let grace = if may_still_work { self.grace.min(self.until.since(Moment::now())) } else { Duration::ZERO };
+        match cause {
+            Some(cause) => Box::pin(report_cause(&self.grant, cause, grace)).await,
+            None => extend_to(&self.grant, grace).await,
+        }
     }
 
     fn add_headers(

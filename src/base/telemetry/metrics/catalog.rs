@@ -136,9 +136,11 @@ table! {
         MODIFIED_REPLAYS = Counter, "holdfast_modified_replay_alarms_total" ["tenant" "endpoint"]
             "Alarms for clients that reused keys for other requests, 20 times or more in a minute. At most one per client and minute, on each node. Each case is counted in holdfast_reserves_total, as mismatch.";
         KEYS_IN_PROGRESS = Gauge, "holdfast_keys_in_progress" ["partition"]
-            "Keys whose attempt is running, according to the leader of the partition. Held keys do not count: holdfast ctl status shows them.";
-        HELD_KEYS = Gauge, "holdfast_held_keys" ["partition"]
-            "The old name of holdfast_keys_in_progress.";
+            "Keys whose attempt is running, according to the leader of the partition.";
+        KEYS_HELD = Gauge, "holdfast_keys_held" ["tenant" "endpoint"]
+            "Held keys: their outcome is unknown, and their retries are refused. Every node reports those of the whole cluster. An endpoint without any has no sample. The number of label sets is limited.";
+        OLDEST_HELD_KEY_AGE = Gauge, "holdfast_oldest_held_key_age_seconds" ["tenant" "endpoint"]
+            "Time since the request of the oldest of those keys began.";
         VOTES = Gauge, "holdfast_votes" []
             "Registered keys on which the region has a vote, as applied by this node. A vote stays for about a second, and for longer while its region is lost. Only in multi-region clusters.";
         TENANT_KEYS = Gauge, "holdfast_tenant_keys" ["tenant"]

@@ -12,7 +12,7 @@ mod exposition;
 pub mod gateway;
 mod hazards;
 mod instruments;
-mod label_sets;
+pub(crate) mod label_sets;
 mod process;
 pub mod readings;
 mod recorders;

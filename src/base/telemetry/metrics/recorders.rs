@@ -123,8 +123,8 @@ label! {
         Bytes = "bytes",
         /// Reads that wait for a confirmation of leadership.
         Reads = "reads",
-        /// Keys in progress, not held keys, whose outcome is unknown.
-        HeldKeys = "held_keys",
+        /// Keys in progress.
+        KeysInProgress = "keys_in_progress",
         /// Reserve calls that wait for a key in progress.
         Waiters = "waiters",
         /// Repetitions of a Reserve, because the key changed before each was committed.

@@ -169,7 +169,7 @@ fn later_phases_of_a_grant_are_imported_once() {
     };
     let then = |own: &Record, kind| decide(Some(own), &KeyCommand { epoch: Epoch(3), kind }, &context(3)).record;
     let lease = |own: &Record| own.active_grant().map(|holding| (holding.lease_ms, holding.lease_revision));
-    let longer = |lease_ms| merged(&[replicated(1, 4, Replicated::Held { lease_ms, lease_revision: 5 })]);
+    let longer = |lease_ms| merged(&[replicated(1, 4, Replicated::InProgress { lease_ms, lease_revision: 5 })]);
     let extended = take(&own, &longer(900));
     assert_eq!(lease(&extended), Some((900, 5)));
     // The region's own changes are kept, and later changes of other regions are still imported.
@@ -177,7 +177,7 @@ fn later_phases_of_a_grant_are_imported_once() {
     let again = take(&extended, &longer(2_000));
     assert_eq!(lease(&again), Some((2_000, 6)));
     assert_eq!(then(&again, CommandKind::Lapse { token, lease_revision: 5 }), None, "that lease was replaced");
-    let shortened = then(&again, CommandKind::Extend { token, lease_ms: 300 }).unwrap();
+    let shortened = then(&again, CommandKind::Extend { token, lease_ms: 300, cause: None }).unwrap();
     assert_eq!(read_with(&home, Some(&shortened), &longer(2_000)), up_to_date);
     let lapsed = then(&again, CommandKind::Lapse { token, lease_revision: 6 }).unwrap();
     let mut all = longer(2_000);
@@ -320,7 +320,7 @@ fn a_local_grant_of_another_region_flags_the_next_grant() {
     let own = record_of_foreign_grants(None, &in_progress, &us).unwrap();
     assert_eq!(
         (own.state(), local(Some(&own), &in_progress, &eu)),
-        (RecordState::Held, Resolution::UseRegional(EarlierEpochs::Settled)),
+        (RecordState::InProgress, Resolution::UseRegional(EarlierEpochs::Settled)),
         "its own"
     );
     assert_eq!(record_of_foreign_grants(Some(&own), &in_progress, &eu), None, "the regional record has the grant");

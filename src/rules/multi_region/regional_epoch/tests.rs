@@ -144,7 +144,7 @@ pub(in crate::rules::multi_region) fn replicated(
 
 /// A grant that may be executing.
 pub(in crate::rules::multi_region) const IN_PROGRESS: ReplicatedPhase =
-    ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 };
+    ReplicatedPhase::InProgress { lease_ms: 500, lease_revision: 0 };
 
 /// The merged record of these grants.
 pub(in crate::rules::multi_region) fn merged(attempts: &[ReplicatedAttempt]) -> Merged {
@@ -180,7 +180,7 @@ fn grants_in_progress_of_trusted_epochs_are_imported_once() {
     let both = missing_import(None, &all, true, |_| true);
     assert_eq!(tokens(both.as_ref()), [(1, 1), (1, 2), (2, 1)], "a wholly global epoch counts at once");
     let own = import(None, &both.unwrap(), &context()).unwrap();
-    assert_eq!(own.state(), RecordState::Held);
+    assert_eq!(own.state(), RecordState::InProgress);
     assert_eq!(missing_import(Some(&own), &all, true, |_| true), None);
     // The end of a grant in another region is imported too.
     let ended = merged(&[replicated(1, 1, ReplicatedPhase::Released), replicated(2, 1, ReplicatedPhase::Lapsed)]);

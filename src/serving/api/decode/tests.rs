@@ -67,6 +67,7 @@ fn resolution() -> v1::ResolveRequest {
         verdict: Some(v1::resolve_request::Verdict::NotExecuted(v1::NotExecuted {})),
         actor: "ada".to_owned(),
         reason: "no charge at the processor".to_owned(),
+        corrects: None,
     }
 }
 
@@ -316,7 +317,13 @@ fn a_token_is_short_visible_text() {
 fn extending_needs_a_lease() {
     let with = |lease_ms| {
         let token = "1.1.abc".to_owned();
-        refusal(extend(v1::ExtendRequest { tenant: "a".to_owned(), key: "k".to_owned(), token, lease_ms }))
+        refusal(extend(v1::ExtendRequest {
+            tenant: "a".to_owned(),
+            key: "k".to_owned(),
+            token,
+            lease_ms,
+            ..Default::default()
+        }))
     };
     assert_eq!(with(0), Some((Code::LeaseInvalid, "lease_ms")));
     assert_eq!(with(50), None);

@@ -134,6 +134,16 @@ pub(super) fn client_version(text: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Makes a text fit for the story of a key: short, and safe to print. It is never refused, because a caller of the service
+/// may have chosen it, and it only informs a person.
+pub(super) fn story_text(text: String) -> String {
+    let is_printable = |character: char| matches!(character, ' '..='~');
+    if text.len() <= limits::MAX_STORY_TEXT_BYTES && text.chars().all(is_printable) {
+        return text;
+    }
+    text.chars().take(limits::MAX_STORY_TEXT_BYTES).map(|one| if is_printable(one) { one } else { '?' }).collect()
+}
+
 /// Checks a text that is kept in a key's history or in the audit log: one line.
 pub(super) fn audit_text(field: &'static str, text: String, most: usize) -> Result<String, ApiError> {
     if text.trim().is_empty() || text.len() > most {

@@ -95,7 +95,7 @@ async fn forwarded_calls_on_a_grant_have_the_same_responses_as_local_ones() {
     let checkpoint = Checkpoint::new("half".into(), Box::new([1, 2]));
     let stored = served(&node, &CheckpointCall { grant: named.clone(), checkpoint }).await;
     assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
-    let extended = served(&node, &ExtendCall { grant: named, lease_ms: 70_000 }).await;
+    let extended = served(&node, &ExtendCall { grant: named, lease_ms: 70_000, cause: None }).await;
     assert_eq!(extended.outcome, Some(extend_response::Outcome::Extended(v1::Extended { lease_ms: 70_000 })));
     let found = served(&node, &LookupCall(key("a"))).await;
     assert_eq!(found, LookupCall(key("a")).serve(&node.region, test_deadline()).await.unwrap());
@@ -134,7 +134,14 @@ async fn every_other_outcome_is_returned() {
     assert_eq!(served(&node, &claim).await.outcome, Some(not_claimable));
     let (actor, reason) = ("ada".to_owned(), "looked".to_owned());
     let fencing = FencingToken { epoch: Epoch(fencing.epoch), sequence: fencing.sequence };
-    let resolve = ResolveCall { key: key("a"), fencing, verdict: OperatorVerdict::Executed(envelope()), actor, reason };
+    let resolve = ResolveCall {
+        key: key("a"),
+        fencing,
+        verdict: OperatorVerdict::Executed(envelope()),
+        actor,
+        reason,
+        corrects: None,
+    };
     let stale = resolve_response::Outcome::StaleToken(v1::StaleToken { state: in_progress });
     assert_eq!(served(&node, &resolve).await.outcome, Some(stale));
     let release = ReleaseCall(GrantCall { key: key("a"), token });

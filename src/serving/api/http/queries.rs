@@ -28,6 +28,12 @@ struct ListQuery {
     /// Only keys of the endpoint with exactly this name.
     #[param(value_type = Option<schemas::EndpointName>)]
     endpoint: Option<String>,
+    /// Only keys with this cause, or whose cause has this first word, such as `timeout`.
+    cause: Option<String>,
+    /// Only keys whose last request began at this log time or later.
+    since_unix_ms: Option<u64>,
+    /// Only keys whose last request began before this log time.
+    until_unix_ms: Option<u64>,
     /// `next` of the previous page.
     after: Option<String>,
     /// Keys in the page. The default is 100.
@@ -35,8 +41,8 @@ struct ListQuery {
     limit: Option<u32>,
 }
 
-/// A state of keys. `unfinished` is `lapsed`, `outcome_unknown`, or `released` with a checkpoint. `held` is the
-/// old name of `in_progress`: keys that a policy holds have the state `outcome_unknown`.
+/// A state of keys. `unfinished` is `lapsed`, `outcome_unknown`, or `released` with a checkpoint. `failed` is
+/// `completed` with a stored failure. Held keys have the state `outcome_unknown`.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum ListedState {
@@ -46,7 +52,7 @@ enum ListedState {
     Released,
     Completed,
     Unfinished,
-    Held,
+    Failed,
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -118,6 +124,15 @@ struct KeySummary {
     /// When the record may be removed, by log time. Not in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_unix_ms: Option<u64>,
+    /// When its last request began, by log time. Not in events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    began_at_unix_ms: Option<u64>,
+    /// Why that has no outcome, or has failed. Not in events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<String>,
+    /// Present if an operator may correct the outcome. Not in events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u32>,
 }
 
 /// The policy of an endpoint, with all defaults resolved. The texts are values of policy fields.
@@ -140,7 +155,7 @@ struct ContractAnswer {
     /// The statuses of responses that are stored. Absent for the default ones: those of the profile apply.
     #[serde(skip_serializing_if = "Option::is_none")]
     statuses: Option<Vec<u32>>,
-    /// The response headers that are stored, in lower case. `*` stands for all that can be, except `set-cookie`.
+    /// The response headers that are stored, in lower case. `*` stands for all that can be, except cookies and other credentials.
     headers: Vec<String>,
     /// The largest body that is stored.
     max_body_bytes: u64,
@@ -175,35 +190,32 @@ pub(super) async fn list_keys(
         field: "tenant",
         detail: format!("tenant is not percent-encoded text: {}", rejection.body_text()),
     })?;
-    let ListQuery { state, endpoint, after, limit } = extract::parse_query(&uri)?;
+    let ListQuery { state, endpoint, cause, since_unix_ms, until_unix_ms, after, limit } = extract::parse_query(&uri)?;
     let unfinished = matches!(state, Some(ListedState::Unfinished));
+    let failed = matches!(state, Some(ListedState::Failed));
     let state = match state {
-        None | Some(ListedState::Unfinished) => v1::KeyState::Unspecified,
+        None | Some(ListedState::Unfinished | ListedState::Failed) => v1::KeyState::Unspecified,
         Some(ListedState::InProgress) => v1::KeyState::Held,
-        Some(ListedState::Held) => {
-            warn_of_old_filter();
-            v1::KeyState::Held
-        }
         Some(ListedState::Lapsed) => v1::KeyState::Lapsed,
         Some(ListedState::OutcomeUnknown) => v1::KeyState::OutcomeUnknown,
         Some(ListedState::Released) => v1::KeyState::Released,
         Some(ListedState::Completed) => v1::KeyState::Completed,
     };
     let (endpoint, after) = (endpoint.unwrap_or_default(), after.unwrap_or_default());
-    let request = v1::ListKeysRequest { tenant, state: state.into(), unfinished, endpoint, after, limit };
+    let request = v1::ListKeysRequest {
+        tenant,
+        state: state.into(),
+        unfinished,
+        endpoint,
+        after,
+        limit,
+        failed,
+        cause: cause.unwrap_or_default(),
+        since_unix_ms: since_unix_ms.unwrap_or_default(),
+        until_unix_ms: until_unix_ms.unwrap_or_default(),
+    };
     let page = app.queries.list(&caller, request).await?;
     Ok(Json(KeysAnswer { keys: summaries(page.keys)?, next: nonempty(page.next) }))
-}
-
-/// Warns once. A worker that takes `held` for the keys that a policy holds finds none, and no error tells it so.
-fn warn_of_old_filter() {
-    static WARNED: std::sync::Once = std::sync::Once::new();
-    WARNED.call_once(|| {
-        tracing::warn!(
-            "a client lists keys with state=held, which means state=in_progress: for keys that are held for an operator, \
-             it has to send state=outcome_unknown"
-        );
-    });
 }
 
 /// Returns the keys that were completed, were released or lapsed in this region after a position.
@@ -282,6 +294,9 @@ fn summaries(messages: Vec<v1::KeySummary>) -> Result<Vec<KeySummary>, ApiError>
             changed_at_unix_ms: message.changed_at_unix_ms,
             checkpoint_name: nonempty(message.checkpoint_name),
             expires_at_unix_ms: nonzero(message.expires_at_unix_ms),
+            began_at_unix_ms: nonzero(message.began_at_unix_ms),
+            cause: nonempty(message.cause),
+            revision: message.revision,
         })
     };
     messages.into_iter().map(summary).collect::<Option<_>>().ok_or(ApiError::ResponseIncomplete)

@@ -64,6 +64,9 @@ pub(super) struct ReserveRequest {
     /// The work is safe to repeat: after an attempt without an outcome the key is granted again, flagged. It has no
     /// effect under the severity `critical`, or if the policy has `on_lapse = "hold"` written in it.
     repeatable: Option<bool>,
+    /// The id under which the service logs the request: its correlation id, or the id of its trace. A lookup returns it
+    /// while the key has no response. The first 128 characters are kept.
+    correlation_id: Option<String>,
 }
 
 /// A request for the store to fingerprint.
@@ -165,6 +168,11 @@ pub(super) struct ExtendRequest {
     /// The new lease, in milliseconds.
     #[schema(value_type = u32, minimum = 50, maximum = 3_600_000)]
     lease_ms: WholeNumber<u32>,
+    /// Set if the attempt has ended without an outcome, and the lease only lets its work finish: `timeout`, `disconnect`,
+    /// `exception` and its type, or `status` and its number. The first 128 characters are kept. After `disconnect`,
+    /// retries of a key that will be held get `outcome_unknown` at once.
+    #[schema(example = "exception TimeoutError")]
+    cause: Option<String>,
 }
 
 /// Stores a recovery point with a grant.
@@ -245,6 +253,9 @@ pub(super) struct ResolveRequest {
     /// The reason for the verdict.
     #[schema(value_type = Reason)]
     reason: String,
+    /// Corrects a stored failure or an earlier verdict: the `revision` of the record that the operator inspected.
+    #[schema(value_type = Option<u32>)]
+    corrects: Option<WholeNumber<u32>>,
 }
 
 /// A fencing token.
@@ -310,6 +321,7 @@ impl ReserveRequest {
             caller: caller(self.caller.as_deref())?,
             shared: self.shared.unwrap_or_default(),
             repeatable: self.repeatable.unwrap_or_default(),
+            correlation_id: self.correlation_id.unwrap_or_default(),
         })
     }
 }
@@ -362,7 +374,13 @@ impl ReleaseRequest {
 
 impl ExtendRequest {
     pub(super) fn into_message(self) -> v1::ExtendRequest {
-        v1::ExtendRequest { tenant: self.tenant, key: self.key, token: self.token, lease_ms: self.lease_ms.0 }
+        v1::ExtendRequest {
+            tenant: self.tenant,
+            key: self.key,
+            token: self.token,
+            lease_ms: self.lease_ms.0,
+            cause: self.cause.unwrap_or_default(),
+        }
     }
 }
 
@@ -416,6 +434,7 @@ impl ResolveRequest {
             verdict: Some(verdict),
             actor: self.actor,
             reason: self.reason,
+            corrects: self.corrects.map(number),
         })
     }
 }

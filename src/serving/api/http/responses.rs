@@ -339,6 +339,21 @@ pub(super) struct KeyAnswer {
     history: Vec<Event>,
     /// Number of older events that were removed from the history.
     history_dropped: u64,
+    /// When the last request began, by log time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    began_at_unix_ms: Option<u64>,
+    /// Why it has no outcome or has failed: as in Extend, or `silence` if its service has reported nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<String>,
+    /// Its method and path, unless they are the name of the endpoint. Absent once the key has a response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<String>,
+    /// As in Reserve. Absent once the key has a response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    correlation_id: Option<String>,
+    /// Present if an operator may correct the outcome, because it is a stored failure or a verdict.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u32>,
 }
 
 /// An event in a key's history.
@@ -461,7 +476,7 @@ pub(super) struct GroupStatus {
     /// The clock is over an hour ahead of log time, and no operator has accepted it.
     clock_held: bool,
     /// Number of keys in progress.
-    held_keys: u64,
+    keys_in_progress: u64,
 }
 
 /// A new cluster key.

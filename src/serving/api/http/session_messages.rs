@@ -75,7 +75,7 @@ enum AnswerBody {
     Release(ReleaseAnswer),
     Extend(ExtendAnswer),
     Checkpoint(CheckpointAnswer),
-    Lookup(KeyAnswer),
+    Lookup(Box<KeyAnswer>),
     Peek(PeekAnswer),
     Claim(ClaimAnswer),
     Resolve(ResolveAnswer),
@@ -116,7 +116,12 @@ impl AnswerLine {
             Answer::Resolve(of) => (of.outcome.and_then(ResolveAnswer::from_outcome).map(Body::Resolve), of.epoch),
             Answer::Lookup(of) => {
                 let call = decode::lookup(lookup.ok_or(ApiError::ResponseIncomplete)?)?;
-                (KeyAnswer::from_record(&call.0, of.record.ok_or(ApiError::KeyUnknown)?).map(Body::Lookup), of.epoch)
+                (
+                    KeyAnswer::from_record(&call.0, of.record.ok_or(ApiError::KeyUnknown)?)
+                        .map(Box::new)
+                        .map(Body::Lookup),
+                    of.epoch,
+                )
             }
             Answer::Failure(_) => (None, None),
         };

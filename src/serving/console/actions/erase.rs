@@ -18,7 +18,7 @@ pub(super) fn form(visit: &Visit<'_>) -> Form {
     let explanation = html! {
         (facts(named.map(|(what, value)| (what, name(value)))))
         p {
-            "Responses and checkpoints that are stored so far will be erased in all regions. Records stay until their "
+            "Responses, checkpoints and paths that are stored so far will be erased in all regions. Records stay until their "
             "retention ends, so a retry is not executed: it gets " code { "replay-unavailable" } "."
         }
     };
@@ -43,17 +43,18 @@ pub(super) fn form(visit: &Visit<'_>) -> Form {
         confirmation: Some("erase"),
         button: "Erase it",
         command: format!("holdfast ctl data erase {} {selection} --reason TEXT", shell_word(tenant)),
+        keys: Vec::new(),
     }
 }
 
 pub(super) async fn run(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refusal> {
-    let keys = match ["key", "keys", "scope"].map(|name| visit.params.get(name)) {
+    let keys = match ["key", "keys", "scope"].map(|name| visit.params.get(name).trim()) {
         ["", "all", ""] => Keys::AllKeys(true),
         ["", "scope", scope] => Keys::Scope(scope.to_owned()),
         ["", _, _] => return Err(invalid("Nothing was done. Choose a scope, or all keys without one.")),
         [key, _, _] => Keys::Key(key.to_owned()),
     };
-    let (signature, tenant) = (Some(signer.signature), visit.params.get("tenant").to_owned());
+    let (signature, tenant) = (Some(signer.signature), visit.params.get("tenant").trim().to_owned());
     let erased =
         protection::erase(&visit.console.services, v1::EraseRequest { signature, tenant, keys: Some(keys) }).await?;
     let subject = name(&erased.subject);

@@ -7,17 +7,20 @@ mod cluster;
 mod conflicts;
 mod erase;
 mod resolve;
+mod resolve_all;
 mod stored_data;
 
 use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
 
+pub(super) use self::resolve_all::LastRun;
 use super::layout::{Page, Refusal};
 use super::visit::{Visit, link};
 use super::widgets::{Level, notice};
 use crate::base::limits;
 use crate::rules::cluster_config::audit::AuditAction;
+use crate::serving::api::bulk_verdict::SelectedKey;
 use crate::serving::api::error::ApiError;
 use crate::serving::api::{config, decode};
 
@@ -25,6 +28,7 @@ use crate::serving::api::{config, decode};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Resolve,
+    ResolveAll,
     TakeConflict,
     CloseConflict,
     MoveHome,
@@ -36,8 +40,9 @@ pub(super) enum Action {
 }
 
 /// Each action with its path, and the section of the navigation that it belongs to.
-const ACTIONS: [(Action, &str, &str); 8] = [
+const ACTIONS: [(Action, &str, &str); 9] = [
     (Action::Resolve, "resolve", "todo"),
+    (Action::ResolveAll, "resolve-all", "todo"),
     (Action::TakeConflict, "take-conflict", "todo"),
     (Action::CloseConflict, "close-conflict", "todo"),
     (Action::MoveHome, "move-home", "regions"),
@@ -63,6 +68,8 @@ struct Form {
     confirmation: Option<&'static str>,
     button: &'static str,
     command: String,
+    /// The keys that a verdict on many is about.
+    keys: Vec<SelectedKey>,
 }
 
 /// The operator who signs an action.
@@ -97,7 +104,7 @@ impl Action {
             let text = "Nothing was done. Actions need the setting console = \"act\", and with auth the role operator.";
             return Err(Refusal::new(StatusCode::FORBIDDEN, text));
         }
-        let form = self.form(visit).await?;
+        let mut form = self.form(visit).await?;
         let (_, path, section) = ACTIONS.into_iter().find(|(action, ..)| *action == self).unwrap_or(ACTIONS[0]);
         let page = Page {
             section: Some(section),
@@ -108,7 +115,13 @@ impl Action {
         let Some(seen) = visit.params.all("seen").next().filter(|_| is_post) else {
             return Ok(Page { body: form.render(visit, path, section), ..page });
         };
-        let done = async { self.run(visit, form.check(visit, seen)?).await };
+        let keys = std::mem::take(&mut form.keys);
+        let done = async {
+            match (self == Self::ResolveAll).then(|| resolve_all::repeated(visit)).flatten() {
+                Some(done) => Ok(done),
+                None => self.run(visit, form.check(visit, seen)?, keys).await,
+            }
+        };
         Ok(match done.await {
             Ok(Done { status, body }) => {
                 let body = html! { (body) p.buttons { a.button href=(link(section, &[])) { "Back" } } };
@@ -129,6 +142,7 @@ impl Action {
     async fn form(self, visit: &Visit<'_>) -> Result<Form, Refusal> {
         match self {
             Self::Resolve => resolve::form(visit).await,
+            Self::ResolveAll => resolve_all::form(visit).await,
             Self::TakeConflict => conflicts::take_form(visit).await,
             Self::CloseConflict => conflicts::close_form(visit).await,
             Self::MoveHome => cluster::move_form(visit),
@@ -139,9 +153,10 @@ impl Action {
         }
     }
 
-    async fn run(self, visit: &Visit<'_>, signer: Signer) -> Result<Done, Refusal> {
+    async fn run(self, visit: &Visit<'_>, signer: Signer, keys: Vec<SelectedKey>) -> Result<Done, Refusal> {
         match self {
             Self::Resolve => resolve::run(visit, signer).await,
+            Self::ResolveAll => resolve_all::run(visit, signer, keys),
             Self::TakeConflict => conflicts::take(visit, signer).await,
             Self::CloseConflict => conflicts::close(visit, signer).await,
             Self::MoveHome => cluster::move_home(visit, signer).await,

@@ -37,6 +37,7 @@ pub(super) async fn show(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refu
         let (tenant, key) = (visit.params.get("tenant"), visit.params.get("key"));
         let record = lookup(visit, tenant, key).await?.record.ok_or(ApiError::KeyUnknown)?;
         let body = html! {
+            @if !record.path.is_empty() { h2 { "Request" } p { (name(&record.path)) } }
             @if let Some(envelope) = &record.envelope { (response("Response", envelope)) }
             @if let Some(step) = &record.checkpoint { h2 { "Checkpoint " (name(&step.name)) } (data(&step.data)) }
         };

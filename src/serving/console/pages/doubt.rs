@@ -91,7 +91,7 @@ fn row(visit: &Visit<'_>, listed: &KeyInDoubt) -> [Markup; 5] {
     let tenant = listed.key.tenant.as_str();
     let key = listed.key.key.as_str();
     let grant = &listed.grant;
-    let value = selection_value(&grant.token.to_string(), tenant, key);
+    let value = selection_value(&grant.token.to_string(), None, tenant, key);
     let may_resolve = visit.may_act() && grant.intent.is_some() && !grant.is_lost;
     [
         html! { (key_link(tenant, key)) div.hint { (name(tenant)) } },

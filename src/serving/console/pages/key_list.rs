@@ -1,18 +1,28 @@
-//! The keys of a tenant, by state and endpoint, as `holdfast ctl key list` has them.
+//! The keys of a tenant, by state, endpoint, cause and time, as `holdfast ctl key list` has them.
 
 use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
 
-use crate::base::humanize::shell_word;
+use super::selection_value;
+use crate::base::humanize::{self, shell_word};
 use crate::base::limits;
-use crate::serving::api::queries;
+use crate::serving::api::queries::{self, LISTED_STATES, in_listed_state};
 use crate::serving::console::layout::Refusal;
-use crate::serving::console::visit::Visit;
-use crate::serving::console::widgets::Column::{Number, Text};
-use crate::serving::console::widgets::{count, endpoint_link, key_link, key_state, keys_link, name, table, time};
+use crate::serving::console::visit::{Visit, link};
+use crate::serving::console::widgets::Column::{Number, Optional, Text};
+use crate::serving::console::widgets::{
+    count, endpoint_link, fencing, key_link, key_state, keys_link, name, sentence, table, time, user,
+};
 
-const STATES: [&str; 6] = ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "unfinished"];
+/// The parameters that select keys besides tenant and state, each with its label and an example. The command has flags with
+/// the same names.
+const FILTERS: [(&str, &str, &str); 4] = [
+    ("endpoint", "Endpoint", "any"),
+    ("cause", "Cause", "any"),
+    ("since", "Begun since", "2h, or 2027-01-05 14:02:00 UTC"),
+    ("until", "Begun before", "now"),
+];
 
 /// The fields of the form that select keys.
 pub(super) fn filters(visit: &Visit<'_>) -> Markup {
@@ -21,43 +31,95 @@ pub(super) fn filters(visit: &Visit<'_>) -> Markup {
             "State"
             select name="state" {
                 option value="" { "any" }
-                @for state in STATES { option value=(state) selected[state == wanted_state(visit)] { (state.replace('_', " ")) @if state == "outcome_unknown" { " (held)" } } }
+                @for state in LISTED_STATES { option value=(state) selected[state == visit.params.get("state")] { (state.replace('_', " ")) @if state == "outcome_unknown" { " (held)" } } }
             }
         }
-        label { "Endpoint" input name="endpoint" value=(visit.params.get("endpoint")) spellcheck="false" autocapitalize="off"; }
+        @for (field, label, example) in FILTERS {
+            label { (label) input name=(field) value=(visit.params.get(field)) placeholder=(example) spellcheck="false" autocapitalize="off"; }
+        }
     }
 }
 
+/// The tenant and the flags of a command that selects the same keys, without their state.
+pub(in crate::serving::console) fn filter_flags(visit: &Visit<'_>) -> String {
+    let tenant = Some(visit.params.get("tenant").trim()).filter(|tenant| !tenant.is_empty());
+    let flags = given_filters(visit).map(|(flag, value)| format!(" --{flag} {}", shell_word(value)));
+    flags.fold(tenant.map_or_else(|| "TENANT".to_owned(), shell_word), |text, flag| text + &flag)
+}
+
 /// The command that lists the same keys.
-pub(super) fn command(visit: &Visit<'_>, tenant_word: &str) -> String {
-    let given = ["state", "endpoint"].into_iter().filter(|flag| !visit.params.get(flag).is_empty());
-    let flags: String = given.map(|flag| format!(" --{flag} {}", shell_word(visit.params.get(flag)))).collect();
-    format!("holdfast ctl key list {tenant_word}{flags}")
+pub(super) fn command(visit: &Visit<'_>) -> String {
+    let state = Some(visit.params.get("state")).filter(|state| !state.is_empty());
+    let state = state.map(|state| format!(" --state {}", shell_word(state))).unwrap_or_default();
+    format!("holdfast ctl key list {}{state}", filter_flags(visit))
+}
+
+/// The keys that the parameters select, in any state.
+pub(in crate::serving::console) fn filter(visit: &Visit<'_>) -> Result<v1::ListKeysRequest, Refusal> {
+    let text = |field| visit.params.get(field).trim();
+    let moment = |field| match text(field) {
+        "" => Ok(0),
+        // 0 would mean that there is no bound.
+        typed => humanize::parse_moment(typed, visit.now_unix_ms).map(|unix_ms| unix_ms.max(1)),
+    };
+    let invalid = |why: String| Refusal::new(StatusCode::BAD_REQUEST, sentence(&why));
+    Ok(v1::ListKeysRequest {
+        tenant: text("tenant").to_owned(),
+        endpoint: text("endpoint").to_owned(),
+        cause: text("cause").to_owned(),
+        since_unix_ms: moment("since").map_err(invalid)?,
+        until_unix_ms: moment("until").map_err(invalid)?,
+        ..v1::ListKeysRequest::default()
+    })
 }
 
 /// One page of a tenant's keys.
 pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Markup, Refusal> {
-    let (wanted, after) = (wanted_state(visit), visit.params.get("after"));
-    if !wanted.is_empty() && !STATES.contains(&wanted) {
+    let (wanted, after) = (visit.params.get("state"), visit.params.get("after"));
+    if !wanted.is_empty() && !LISTED_STATES.contains(&wanted) {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "There is no such state. Choose one from the list."));
     }
-    let wanted = wanted.replace("in_progress", "held");
-    let request = v1::ListKeysRequest {
-        tenant: tenant.to_owned(),
-        state: v1::KeyState::from_str_name(&format!("KEY_STATE_{}", wanted.to_uppercase())).unwrap_or_default().into(),
-        unfinished: wanted == "unfinished",
-        endpoint: visit.params.get("endpoint").trim().to_owned(),
-        after: after.to_owned(),
-        limit: u32::try_from(limits::CONSOLE_ROWS).ok(),
-    };
+    let limit = u32::try_from(limits::CONSOLE_ROWS).ok();
+    let request = in_listed_state(v1::ListKeysRequest { after: after.to_owned(), limit, ..filter(visit)? }, wanted);
+    let may_resolve = visit.may_act() && ["outcome_unknown", "failed"].contains(&wanted);
+    // A response fits the keys of one endpoint only.
+    let may_select = may_resolve && !request.endpoint.is_empty();
     let page = queries::list_keys(&visit.console.services.router, request).await?;
     let rows = page.keys.iter().map(|key| {
-        let (state, _) = key_state(key.state());
-        [key_link(tenant, &key.key), state, endpoint_link(tenant, &key.endpoint), time(key.changed_at_unix_ms)]
+        let value = selection_value(&fencing(key.fencing), key.revision, tenant, &key.key);
+        [
+            html! { @if may_select { input type="checkbox" name="key" value=(value) aria-label={ "Select " (key.key) }; } },
+            key_link(tenant, &key.key),
+            key_state(key.state()).0,
+            endpoint_link(tenant, &key.endpoint),
+            user(&key.cause),
+            time(key.began_at_unix_ms),
+            html! { @if may_resolve { a href=(link("resolve", &[("key", &value)])) aria-label={ "Resolve " (key.key) } { "Resolve" } } },
+        ]
     });
+    let columns = [
+        Optional("Select"),
+        Text("Key"),
+        Text("State"),
+        Text("Endpoint"),
+        Optional("Cause"),
+        Text("Begun"),
+        Optional("Action"),
+    ];
     let if_empty = if page.next.is_empty() { "There is no such key." } else { "None so far. The next page reads on." };
+    let failures = (wanted == "failed").then_some(("with_failures", "yes"));
+    let all = Vec::from_iter([("tenant", tenant)].into_iter().chain(given_filters(visit)).chain(failures));
     Ok(html! {
-        (table([Text("Key"), Text("State"), Text("Endpoint"), Text("Changed")], rows, if_empty))
+        form method="post" action="/console/resolve" {
+            input type="hidden" name="token" value=(visit.viewer.form_token);
+            (table(columns, rows, if_empty))
+            @if may_resolve && (!page.keys.is_empty() || !page.next.is_empty()) {
+                p.buttons {
+                    a.button.primary href=(link("resolve-all", &all)) { "Resolve all that match" }
+                    @if may_select { button { "Resolve the selected keys" } button.select-all type="button" { "Select all" } }
+                }
+            }
+        }
         p.pager {
             @if !after.is_empty() { a href=(visit.link_with("after", "")) { "First" } }
             @if !page.next.is_empty() { a href=(visit.link_with("after", &page.next)) { "Next" } }
@@ -78,10 +140,9 @@ pub(super) async fn tenants(visit: &Visit<'_>) -> Result<Markup, Refusal> {
     )
 }
 
-/// The state to list. Links of earlier versions have the old name of `in_progress`.
-fn wanted_state<'a>(visit: &'a Visit<'_>) -> &'a str {
-    match visit.params.get("state") {
-        "held" => "in_progress",
-        state => state,
-    }
+fn given_filters<'a>(visit: &'a Visit<'_>) -> impl Iterator<Item = (&'static str, &'a str)> {
+    FILTERS
+        .into_iter()
+        .map(|(field, ..)| (field, visit.params.get(field).trim()))
+        .filter(|(_, value)| !value.is_empty())
 }

@@ -1,6 +1,7 @@
-//! Keys: the search, and the state, the grants and the history of one key. Its response and its checkpoint's data
-//! stay hidden.
+//! Keys: the search, and the state, the grants and the history of one key. Its response, the path of its
+//! request and its checkpoint's data stay hidden.
 
+use holdfast_client::http::is_outcome_mark;
 use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
@@ -9,6 +10,7 @@ use super::{doubt, key_list, selection_value};
 use crate::base::clock;
 use crate::base::humanize::{self, shell_word};
 use crate::base::ids::key_in_scope;
+use crate::rules::policy::response_filter::WITHHELD;
 use crate::serving::api::decode;
 use crate::serving::api::error::ApiError;
 use crate::serving::console::layout::{Page, Refusal};
@@ -41,16 +43,13 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
         let (status, body) =
             listed.map_or_else(|refusal| (refusal.status, refusal.notice()), |body| (page.status, body));
         // A list is not refreshed: each one may read thousands of records.
-        return Page {
-            status,
-            body,
-            command: key_list::command(visit, &word(tenant, "TENANT")),
-            read_at: None,
-            ..page
-        };
+        return Page { status, body, command: key_list::command(visit), read_at: None, ..page };
     }
     let in_doubt = doubt::among(visit, &[(tenant, key.as_str())]).await.pop();
-    let shown = lookup(visit, tenant, key).await.map(|found| record(visit, (tenant, key), &found, in_doubt.is_some()));
+    let shown = match lookup(visit, tenant, key).await {
+        Ok(found) if found.record.is_none() => Ok(absent(visit, tenant, scope).await),
+        found => found.map(|found| record(visit, (tenant, key), &found, in_doubt.is_some())),
+    };
     if let Some(listed) = &in_doubt {
         let known = shown.unwrap_or_else(|_| doubt::details(visit, listed));
         return Page { body: html! { (doubt::verdict(listed)) (known) }, ..page };
@@ -90,21 +89,65 @@ pub(in crate::serving::console) async fn lookup(
     }
 }
 
+/// What a retry of a key gets.
+pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str {
+    let Some(envelope) = &record.envelope else { return key_state(record.state()).1 };
+    let header =
+        |name: &str| envelope.headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);
+    match (header(WITHHELD), header("holdfast-replay-unavailable")) {
+        (Some(b"erased"), _) => "It ran, and its response was erased. Every retry gets 409 replay-unavailable.",
+        (Some(_), _) => {
+            "It ran. Its policy keeps the response out of the store, so every retry gets 409 replay-unavailable."
+        }
+        (None, Some(b"streaming")) => {
+            "It ran. It was streamed and not stored, so every retry gets 409 replay-unavailable."
+        }
+        (None, Some(_)) => "It ran. It was too large to be stored, so every retry gets 409 replay-unavailable.",
+        (None, None)
+            if envelope.status >= 500 || envelope.headers.iter().any(|one| is_outcome_mark(&one.name, &one.value)) =>
+        {
+            "It has failed, possibly after its effect. Every retry gets the stored failure."
+        }
+        (None, None) => key_state(record.state()).1,
+    }
+}
+
+/// Names the likely reason why a key has no record.
+async fn absent(visit: &Visit<'_>, tenant: &str, scope: &str) -> Markup {
+    let usages = visit.read(|region| Ok(region.usage().by_tenant())).await.unwrap_or_default();
+    let (state, meaning) = key_state(v1::KeyState::Absent);
+    html! {
+        p.verdict { (state) " " (meaning) }
+        p.hint {
+            @if usages.keys().all(|known| known.as_str() != tenant) {
+                "Check the tenant: this region has no key of " (name(tenant)) " at all. " a href=(link("keys", &[])) { "These tenants have keys." }
+            } @else if scope.is_empty() {
+                "If the service gives its callers a scope, or this is a webhook, the key is found only with that scope. Enter it above."
+            } @else {
+                "Check the scope: it has to be spelled as the service names it, also in its letter case."
+            }
+        }
+    }
+}
+
 fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResponse, is_in_doubt: bool) -> Markup {
-    let (state, meaning) = key_state(found.record.as_ref().map_or(v1::KeyState::Absent, v1::Record::state));
+    let Some(record) = &found.record else { return Markup::default() };
     let verdict = html! {
         p.verdict {
-            (state) " " (meaning)
-            @if found.record.as_ref().is_some_and(|record| record.checkpoint.is_some() && record.envelope.is_none()) {
+            (key_state(record.state()).0) " " (meaning(record))
+            @if record.checkpoint.is_some() && record.envelope.is_none() {
                 " Steps up to its checkpoint may have run."
             }
         }
     };
-    let Some(record) = &found.record else { return verdict };
     let moment = |unix_ms| html! { @if unix_ms > 0 { (time(unix_ms)) } };
     let size = |bytes: usize| humanize::bytes(bytes as u64);
     let pairs = [
         ("Endpoint", endpoint_link(tenant, &record.endpoint)),
+        ("Path", html! { @if !record.path.is_empty() { "stored, and protected like a response" } }),
+        ("Correlation id", html! { @if !record.correlation_id.is_empty() { (name(&record.correlation_id)) } }),
+        ("Begun", moment(record.began_at_unix_ms)),
+        ("Cause", html! { @if !record.cause.is_empty() { (user(&record.cause)) (explained(&record.cause)) } }),
         (
             "Last grant",
             html! { "attempt " (record.attempt) ", fencing token " code { (fencing(record.fencing)) } ", lease " (duration(record.lease_ms.into())) },
@@ -128,15 +171,16 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         [time(event.at_unix_ms), cell(&event.kind), html! { code { (fencing(event.fencing)) } }, user(&event.detail)]
     });
     let is_open = is_in_doubt || [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state());
+    let has_data = record.envelope.is_some() || record.checkpoint.is_some() || !record.path.is_empty();
     html! {
         @if !is_in_doubt { (verdict) }
         @if visit.may_act() {
             p.buttons {
-                @if is_open {
-                    a.button.primary href=(link("resolve", &[("key", &selection_value(&fencing(record.fencing), tenant, key))])) { "Resolve" }
-                }
-                @if record.envelope.is_some() || record.checkpoint.is_some() {
-                    a.button href=(link("show-response", &[("tenant", tenant), ("key", key)])) { "Show stored data" }
+                @let resolve = link("resolve", &[("key", &selection_value(&fencing(record.fencing), record.revision, tenant, key))]);
+                @if record.revision.is_some() { a.button href=(resolve) { "Correct the outcome" } }
+                @else if is_open { a.button.primary href=(resolve) { "Resolve" } }
+                @if has_data { a.button href=(link("show-response", &[("tenant", tenant), ("key", key)])) { "Show stored data" } }
+                @if has_data || !record.correlation_id.is_empty() {
                     a.button href=(link("erase", &[("tenant", tenant), ("key", key)])) { "Erase stored data" }
                 }
             }
@@ -145,5 +189,15 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         h2 { "History" }
         @if record.history_dropped > 0 { p.hint { "Without " (counted(record.history_dropped, "earlier event")) "." } }
         (table([Text("Time"), Text("Event"), Text("Grant"), Optional("Detail")], events, "Another region has its history."))
+    }
+}
+
+/// What a cause means, to follow it.
+fn explained(cause: &str) -> &'static str {
+    match cause.split(' ').next().unwrap_or_default() {
+        "silence" => ": nothing was reported. The service or its gateway has crashed, or could not reach the store.",
+        "disconnect" => ": the connection broke while the service had the request.",
+        "timeout" => ": the service did not answer in time.",
+        _ => "",
     }
 }

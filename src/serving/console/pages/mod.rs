@@ -4,7 +4,7 @@ mod audit;
 pub(super) mod doubt;
 mod endpoints;
 mod governance;
-mod key_list;
+pub(super) mod key_list;
 mod keys;
 mod nodes;
 mod now;
@@ -16,7 +16,7 @@ mod todo;
 
 use http::StatusCode;
 
-pub(super) use self::keys::lookup;
+pub(super) use self::keys::{lookup, meaning};
 pub(super) use self::policies::PolicyCache;
 pub(super) use self::regions::acting_regions;
 #[cfg(test)]

@@ -15,13 +15,10 @@ use crate::serving::console::widgets::{Level, badge, counted, duration, listed, 
 const MAX_VALUES: usize = 120;
 
 pub(super) fn page(visit: &Visit<'_>) -> Page {
-    let (sample, backlog) = (&visit.sample, visit.console.backlog.latest());
-    let found = findings(sample, &backlog);
+    let sample = &visit.sample;
+    let found = findings(sample, &visit.region.key_queries().held());
     let silent = sample.nodes.iter().filter(|node| !node.is_down() && node.report().is_none());
     let mut unknown: Vec<String> = silent.map(|node| format!("the state of node {}", node.node.node_id)).collect();
-    unknown.extend((!backlog.is_complete).then(|| "all unknown outcomes".to_owned()));
-    let is_old = backlog.is_complete && sample.at_unix_ms.saturating_sub(backlog.at_unix_ms) > 60_000;
-    unknown.extend(is_old.then(|| "the unknown outcomes of the last minute".to_owned()));
     unknown.extend(sample.conflicts.is_none().then(|| "the conflicts".to_owned()));
     unknown.extend((sample.health.new_keys == NewKeys::Unknown).then(|| "the state of all leaders".to_owned()));
     let urgent = found.iter().filter(|finding| finding.kind.is_urgent).count();

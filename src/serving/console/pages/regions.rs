@@ -96,7 +96,7 @@ fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
         Some((sum + changes, if status.global { oldest } else { oldest.max(*age_ms) }))
     });
     let in_progress =
-        counted(nodes.iter().flat_map(|node| node.groups()).map(|group| group.held_keys).sum::<u64>(), "key");
+        counted(nodes.iter().flat_map(|node| node.groups()).map(|group| group.keys_in_progress).sum::<u64>(), "key");
     let open = format!("{in_progress} in progress, plus all that are held or lapsed");
     let at_risk = match lag {
         _ if running == 0 && !nodes.is_empty() => cell("see the homes below"),

@@ -3,34 +3,36 @@
 use holdfast_client::proto::v1;
 use maud::{Markup, html};
 
-use crate::base::ids::TenantId;
 use crate::base::{humanize, limits};
-use crate::region::queries::backlog::{Backlog, place};
-use crate::rules::reservation::summary::KeySummary;
 use crate::serving::api::conflicts;
 use crate::serving::console::layout::{Page, Refusal};
 use crate::serving::console::visit::{Visit, link};
-use crate::serving::console::widgets::Column::{Optional, Text};
+use crate::serving::console::widgets::Column::{Number, Optional, Text};
 use crate::serving::console::widgets::{
-    Level, badge, cell, duration, endpoint_link, key_link, name, notice, runbook_link, table, time, user,
+    Level, badge, cell, count, duration, endpoint_link, key_link, name, runbook_link, table, time, user,
 };
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
-    let backlog = visit.console.backlog.latest();
     let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
     let mut body = super::doubt::section(visit).await;
-    body.0.push_str(&unknown_outcomes(visit, &backlog).0);
+    body.0.push_str(&unknown_outcomes(visit).0);
     if !visit.region.is_single_region() {
         command.push_str("; holdfast ctl conflicts");
         body.0.push_str(&open_conflicts(visit).await?.0);
     }
-    let read_at = if backlog.at_unix_ms == 0 { visit.now_unix_ms } else { backlog.at_unix_ms };
-    Ok(Page { body, ..Page::of_section("todo", "Which requests wait for a decision?", command, read_at) })
+    Ok(Page { body, ..Page::of_section("todo", "Which requests wait for a decision?", command, visit.now_unix_ms) })
 }
 
-/// How a form names a key, with the grant that the operator saw. None of the parts has a space.
-pub(in crate::serving::console) fn selection_value(fencing: &str, tenant: &str, key: &str) -> String {
-    format!("{fencing} {tenant} {key}")
+/// How a form names a key, with the grant that the operator saw, and the revision of an outcome to correct. None of the
+/// parts has a space.
+pub(in crate::serving::console) fn selection_value(
+    fencing: &str,
+    revision: Option<u32>,
+    tenant: &str,
+    key: &str,
+) -> String {
+    let revision = revision.map(|revision| format!("@{revision}")).unwrap_or_default();
+    format!("{fencing}{revision} {tenant} {key}")
 }
 
 /// A moment, and how long ago it was, in steps that do not change the page at every refresh.
@@ -39,71 +41,32 @@ fn since(visit: &Visit<'_>, unix_ms: u64) -> Markup {
     html! { @if age_ms < 120_000 { "just now" } @else { (duration(age_ms)) " ago" } div.hint { (time(unix_ms)) } }
 }
 
-/// The keys from the cursor on, and the links to the others. The cursor is a key, because the list shrinks while it is read.
-fn window<'a>(visit: &Visit<'_>, backlog: &'a Backlog) -> (&'a [(TenantId, KeySummary)], Markup) {
-    let all = &backlog.oldest;
-    let parts = <[&str; 3]>::try_from(visit.params.get("from").splitn(3, ' ').collect::<Vec<_>>()).ok();
-    let from = parts.and_then(|[unix_ms, tenant, key]| Some((unix_ms.parse().ok()?, tenant, key)));
-    let start = all.partition_point(|key| Some(place(key)) < from);
-    let end = all.len().min(start + limits::CONSOLE_ROWS);
-    let links = html! {
-        p.pager {
-            @if from.is_some() { a href=(visit.link_with("from", "")) { "Oldest" } }
-            @if let Some((unix_ms, tenant, key)) = all.get(end).map(place) {
-                a href=(visit.link_with("from", &format!("{unix_ms} {tenant} {key}"))) { "Next" }
-            }
-        }
-    };
-    (all.get(start..end).unwrap_or_default(), links)
-}
-
-fn unknown_outcomes(visit: &Visit<'_>, backlog: &Backlog) -> Markup {
-    let (keys, pager) = window(visit, backlog);
-    let rows = keys.iter().map(|(tenant, summary)| {
-        let (tenant, key) = (tenant.as_str(), summary.key.as_str());
-        let value = selection_value(&summary.token.to_string(), tenant, key);
+/// The held keys of each endpoint, from counts that the node keeps as it applies them.
+fn unknown_outcomes(visit: &Visit<'_>) -> Markup {
+    let held = visit.region.key_queries().held();
+    let total: u64 = held.iter().map(|one| one.keys).sum();
+    let (shown, pager) = visit.window("from", &held);
+    let rows = shown.iter().map(|one| {
+        let (tenant, endpoint) = (one.tenant.as_str(), one.endpoint.as_str());
+        let list = link("keys", &[("tenant", tenant), ("endpoint", endpoint), ("state", "outcome_unknown")]);
         [
-            html! { @if visit.may_act() { input type="checkbox" name="key" value=(value) aria-label={ "Select " (key) }; } },
-            html! { (key_link(tenant, key)) div.hint { (name(tenant)) } },
-            endpoint_link(tenant, &summary.endpoint),
-            since(visit, summary.changed_at.unix_ms()),
-            html! { @if let Some(step) = &summary.checkpoint_name { (name(step)) } },
-            html! { @if visit.may_act() { a href=(link("resolve", &[("key", &value)])) aria-label={ "Resolve " (key) } { "Resolve" } } },
+            html! { (endpoint_link(tenant, endpoint)) div.hint { (name(tenant)) } },
+            count(one.keys),
+            since(visit, one.oldest.unix_ms()),
+            html! { a href=(list) aria-label={ "Show the keys of " (endpoint) " of " (tenant) } { "Show the keys" } },
         ]
     });
-    let columns = [
-        Optional("Select"),
-        Text("Key"),
-        Text("Endpoint"),
-        Text("Unknown since"),
-        Optional("Checkpoint"),
-        Optional("Action"),
-    ];
-    let if_empty = match backlog.total {
-        0 if backlog.is_complete => "No outcome is unknown.",
-        0 => "",
-        _ => "No later key is listed.",
-    };
     html! {
-        h2 { "Unknown outcomes" @if backlog.total > 0 { " " (badge(Level::Urgent, humanize::count(backlog.total as u64))) } }
-        @if backlog.total > 0 {
+        h2 { "Unknown outcomes" @if total > 0 { " " (badge(Level::Urgent, humanize::count(total))) } }
+        (visit.console.last_run.report())
+        @if total > 0 {
             p.hint {
                 "The service did not report whether these requests ran. Their retries are refused until they are resolved. "
                 (runbook_link("unknown-outcomes", "Runbook"))
             }
         }
-        @if !backlog.is_complete { (notice(Level::Warning, "This node has not read all keys. There may be more, also older ones.")) }
-        form method="post" action="/console/resolve" {
-            input type="hidden" name="token" value=(visit.viewer.form_token);
-            (table(columns, rows, if_empty))
-            @if visit.may_act() && !keys.is_empty() {
-                p.buttons { button.primary { "Resolve the selected keys" } button.select-all type="button" { "Select all" } }
-            }
-        }
+        (table([Text("Endpoint"), Number("Held keys"), Text("Oldest request"), Text("Action")], rows, "No outcome is unknown."))
         (pager)
-        @if backlog.total > backlog.oldest.len() {
-            p.hint { "The oldest " (humanize::count(backlog.oldest.len() as u64)) " are listed. Others follow as these are resolved." }
-        }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::rules::reservation::command::{CommandKind, Doubt};
 use crate::storage::codec::pb;
 use crate::storage::codec::record::{terms_to, token_to};
 use crate::storage::codec::registration::homing_to;
+use crate::storage::codec::story::write_request;
 use crate::storage::codec::wire::{bytes, fingerprint, message, nested, nonce, number, present};
 
 /// Appends the fields of an operation to `to`.
@@ -22,6 +23,9 @@ pub(super) fn write_operation(to: &mut Vec<u8>, operation: &LogOperation) {
                 number(to, 5, doubt_to(reserve.doubt) as u64);
                 if let Some(token) = reserve.expected_token {
                     message(to, 6, &token_to(token));
+                }
+                if let Some(request) = &reserve.request {
+                    write_request(to, 7, request);
                 }
             });
         }
@@ -38,6 +42,7 @@ pub(super) fn write_operation(to: &mut Vec<u8>, operation: &LogOperation) {
                     present(to, 8, retention_ms);
                 }
                 number(to, 9, complete.answered_elsewhere.into());
+                bytes(to, 10, complete.failure.as_deref().unwrap_or_default().as_bytes());
             });
         }
     }

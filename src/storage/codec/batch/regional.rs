@@ -9,6 +9,7 @@ use crate::storage::codec::record::{
     terms_to,
 };
 use crate::storage::codec::registration::{homing_from, homing_to};
+use crate::storage::codec::story::{retraction_to, retractions_from, story_from, story_to};
 use crate::storage::codec::{CodecError, pb, required};
 
 pub(super) fn epoch_to(home: &HomeId, command: EpochCommand) -> pb::EpochCommand {
@@ -49,6 +50,8 @@ pub(super) fn import_to(operation: &ImportOperation) -> pb::Import {
         last_word: import.is_newer_checkpoint,
         answered: import.answered,
         homing: homing_to(*homing).into(),
+        story: import.story.as_deref().map(story_to),
+        retracted: import.retracted.iter().map(retraction_to).collect(),
     }
 }
 
@@ -66,6 +69,8 @@ pub(super) fn import_from(message: pb::Import) -> Result<ImportOperation, CodecE
             checkpoint: message.checkpoint.map(checkpoint_from),
             is_newer_checkpoint: message.last_word,
             answered: message.answered,
+            story: story_from(message.story, WHAT)?,
+            retracted: retractions_from(message.retracted, WHAT)?,
         },
     })
 }

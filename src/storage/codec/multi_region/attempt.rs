@@ -37,8 +37,8 @@ pub(super) fn attempt_to(attempt: &ReplicatedAttempt) -> pb::Evidence {
         nonce: nonce_to(attempt.nonce.as_ref()),
         flagged: attempt.flagged,
         phase: Some(match &attempt.phase {
-            ReplicatedPhase::Held { lease_ms, lease_revision } => {
-                To::Held(pb::Held { lease_ms: *lease_ms, lease_revision: *lease_revision })
+            ReplicatedPhase::InProgress { lease_ms, lease_revision } => {
+                To::InProgress(pb::InProgress { lease_ms: *lease_ms, lease_revision: *lease_revision })
             }
             ReplicatedPhase::Lapsed => To::Lapsed(pb::Blank {}),
             ReplicatedPhase::Released => To::Released(pb::Blank {}),
@@ -64,8 +64,8 @@ pub(super) fn attempt_from(attempt: pb::Evidence, what: &'static str) -> Result<
         nonce: nonce_from(&attempt.nonce, what)?,
         flagged: attempt.flagged,
         phase: match required(attempt.phase, what, "phase")? {
-            From::Held(lease) => {
-                ReplicatedPhase::Held { lease_ms: lease.lease_ms, lease_revision: lease.lease_revision }
+            From::InProgress(lease) => {
+                ReplicatedPhase::InProgress { lease_ms: lease.lease_ms, lease_revision: lease.lease_revision }
             }
             From::Lapsed(_) => ReplicatedPhase::Lapsed,
             From::Released(_) => ReplicatedPhase::Released,

@@ -58,6 +58,21 @@ fn subject_from(subject: Option<pb::ConflictSubject>, what: &'static str) -> Res
     })
 }
 
+pub(super) fn retraction_to((token, envelope): &(GrantName, Digest)) -> pb::GrantOutcome {
+    outcome_to(token, Some(envelope))
+}
+
+pub(super) fn retractions_from(
+    all: Vec<pb::GrantOutcome>,
+    what: &'static str,
+) -> Result<Vec<(GrantName, Digest)>, CodecError> {
+    let parse = |one| {
+        let (token, envelope) = outcome_from(one, what)?;
+        Ok((token, required(envelope, what, "retracted envelope")?))
+    };
+    all.into_iter().map(parse).collect()
+}
+
 pub(super) fn outcome_to(token: &GrantName, envelope: Option<&Digest>) -> pb::GrantOutcome {
     pb::GrantOutcome { grant: Some(grant_to(token)), envelope_digest: envelope.map(digest_to).unwrap_or_default() }
 }

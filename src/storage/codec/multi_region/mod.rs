@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 use crate::base::ids::{Digest, TenantId};
 use crate::rules::multi_region::command::{KeyChange, Mutation, StreamChange};
 use crate::storage::codec::record::{endpoint_from, record_key_from};
+use crate::storage::codec::story::{story_from, story_to};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
 pub use command::{command_from, command_to};
@@ -36,6 +37,8 @@ pub fn encode_mutation(change: &StreamChange) -> Bytes {
             attempts: change.attempts.iter().map(attempt::attempt_to).collect(),
             placed: change.checkpoint_update.as_ref().map(attempt::checkpoint_update_to),
             registered: change.is_registered,
+            story: change.story.as_deref().map(story_to),
+            retracted: change.retracted.iter().map(conflicts::retraction_to).collect(),
         }),
         StreamChange::RegistrationsEnded { below } => pb::mutation::Change::RegistrationsEndedBelow(*below),
         StreamChange::Seal => pb::mutation::Change::Seal(pb::Blank {}),
@@ -65,6 +68,8 @@ pub fn decode_mutation(bytes: Bytes) -> Result<Mutation, CodecError> {
                     .map(|placed| attempt::checkpoint_update_from(placed, MUTATION))
                     .transpose()?,
                 is_registered: change.registered,
+                story: story_from(change.story, MUTATION)?,
+                retracted: conflicts::retractions_from(change.retracted, MUTATION)?,
             }))
         }
         pb::mutation::Change::RegistrationsEndedBelow(below) => StreamChange::RegistrationsEnded { below },

@@ -20,8 +20,11 @@ use crate::storage::codec::cluster_config::{signature_from, signature_to};
 use crate::storage::codec::multi_region::attempt::{
     attempt_from, attempt_to, checkpoint_update_from, checkpoint_update_to,
 };
-use crate::storage::codec::multi_region::conflicts::{conflict_from, conflict_to, outcome_from, outcome_to};
+use crate::storage::codec::multi_region::conflicts::{
+    conflict_from, conflict_to, outcome_from, outcome_to, retraction_to, retractions_from,
+};
 use crate::storage::codec::record::{digest_from, digest_to, home_from, region_from};
+use crate::storage::codec::story::{story_from, story_to};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
 const GROUP: &str = "a global group";
@@ -239,6 +242,8 @@ pub fn encode_record(record: &MergedRecord) -> Vec<u8> {
         not_kept: record.not_kept.iter().map(|(token, envelope)| outcome_to(token, envelope.as_ref())).collect(),
         changed_at_unix_ms: record.changed_at.unix_ms(),
         registered: record.is_registered,
+        story: record.story.as_deref().map(story_to),
+        retracted: record.retracted.iter().map(retraction_to).collect(),
     })
 }
 
@@ -259,6 +264,8 @@ pub fn decode_record(bytes: impl Into<Bytes>) -> Result<MergedRecord, CodecError
         not_kept: message.not_kept.into_iter().map(outcome).collect::<Result<_, _>>()?,
         changed_at: LogTime::from_unix_ms(message.changed_at_unix_ms),
         is_registered: message.registered,
+        story: story_from(message.story, RECORD)?,
+        retracted: retractions_from(message.retracted, RECORD)?.into_iter().collect(),
     };
     check(&record)?;
     Ok(record)

@@ -5,6 +5,7 @@
 use crate::base::ids::Epoch;
 use crate::rules::reservation::record::{Attempt, Phase, Record};
 use crate::storage::codec::record::{checkpoint_to, kind_to, terms_to, token_to};
+use crate::storage::codec::story::{retraction_to, write_story};
 use crate::storage::codec::wire::{self, bytes, message, nested, number, present};
 use crate::storage::codec::{FORMAT, pb};
 
@@ -48,6 +49,12 @@ pub fn encode_to(record: &Record, to: &mut Vec<u8>) {
         bytes(to, 13, home.name.as_str().as_bytes());
         number(to, 14, home.is_registered.into());
     }
+    if let Some(story) = &record.story {
+        write_story(to, 15, story);
+    }
+    for retraction in &record.retracted {
+        prost::encoding::message::encode(16, &retraction_to(retraction), to);
+    }
 }
 
 fn write_attempt(to: &mut Vec<u8>, attempt: &Attempt) {
@@ -58,8 +65,8 @@ fn write_attempt(to: &mut Vec<u8>, attempt: &Attempt) {
     wire::nonce(to, 4, nonce.as_ref());
     number(to, 5, (*flagged).into());
     match phase {
-        Phase::Held { lease_ms, lease_revision } => {
-            message(to, 6, &pb::Held { lease_ms: *lease_ms, lease_revision: *lease_revision });
+        Phase::InProgress { lease_ms, lease_revision } => {
+            message(to, 6, &pb::InProgress { lease_ms: *lease_ms, lease_revision: *lease_revision });
         }
         Phase::Lapsed => message(to, 7, &pb::Blank {}),
         Phase::Released => message(to, 8, &pb::Blank {}),

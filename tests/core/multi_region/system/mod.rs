@@ -353,6 +353,7 @@ impl System {
             nonce: Some(nonce),
             doubt,
             expected_token: here.record.as_ref().and_then(reservation::Record::last_token),
+            request: None,
         };
         let command = reservation::KeyCommand { epoch, kind: CommandKind::Reserve(Box::new(reserve)) };
         self.pending.push(Call { of, epoch, named, command, granted: None });
@@ -479,6 +480,7 @@ impl System {
             envelope: envelope(["e1", "e2"][of]),
             retention_ms: None,
             answered_elsewhere: before.answer().is_some() && self.without != Without::Late,
+            failure: None,
         };
         let reply = self.decide(of, &CommandKind::Complete(Box::new(complete)));
         if let Some(KeyReply::Completed { recorded, .. }) = reply {
@@ -550,7 +552,7 @@ impl System {
         };
         if let Some(mut record) = import(here.record.as_ref(), &found, &context) {
             for attempt in record.attempts.iter_mut().filter(|_| self.without == Without::VoidImported) {
-                if let reservation::record::Phase::Held { lease_revision, .. } = &mut attempt.phase {
+                if let reservation::record::Phase::InProgress { lease_revision, .. } = &mut attempt.phase {
                     *lease_revision = 0;
                 }
             }

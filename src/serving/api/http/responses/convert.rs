@@ -155,6 +155,11 @@ impl KeyAnswer {
             checkpoint: record.checkpoint.map(checkpoint),
             history: record.history.into_iter().map(event).collect::<Option<_>>()?,
             history_dropped: record.history_dropped,
+            began_at_unix_ms: nonzero(record.began_at_unix_ms),
+            cause: nonempty(record.cause),
+            path: nonempty(record.path),
+            correlation_id: nonempty(record.correlation_id),
+            revision: record.revision,
         })
     }
 }
@@ -272,7 +277,7 @@ impl From<status::GroupStatus> for GroupStatus {
             purged_index: group.purged_index,
             log_time_unix_ms: group.log_time.unix_ms(),
             clock_held: group.clock_held,
-            held_keys: group.held_keys,
+            keys_in_progress: group.keys_in_progress,
         }
     }
 }

@@ -1,0 +1,78 @@
+//! Counts held keys by tenant and endpoint as their records change, so that gauges and pages need no scan.
+
+use std::collections::BTreeMap;
+
+use crate::base::humanize::counted;
+use crate::base::ids::{EndpointName, TenantId};
+use crate::base::time::LogTime;
+
+/// The held keys of one group, by the second in which their request began. An outage holds many keys within few
+/// seconds, so this is far smaller than a list of them.
+#[derive(Debug, Default)]
+pub struct HeldKeys(BTreeMap<(TenantId, EndpointName), (u64, BTreeMap<u64, u32>)>);
+
+/// A key that has become held, or is no longer.
+#[derive(Clone, Debug)]
+pub struct HeldChange {
+    pub(crate) tenant: TenantId,
+    pub(crate) endpoint: EndpointName,
+    pub(crate) began_at: LogTime,
+    pub(crate) is_added: bool,
+}
+
+/// The held keys of one endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HeldEndpoint {
+    pub(crate) tenant: TenantId,
+    pub(crate) endpoint: EndpointName,
+    pub(crate) keys: u64,
+    /// When the oldest request began, rounded down to a second.
+    pub(crate) oldest: LogTime,
+}
+
+impl HeldKeys {
+    pub(crate) fn apply(&mut self, HeldChange { tenant, endpoint, began_at, is_added }: HeldChange) {
+        let (name, second) = ((tenant, endpoint), began_at.unix_ms() / 1_000);
+        let (keys, by_second) = self.0.entry(name.clone()).or_default();
+        let of_second = by_second.entry(second).or_default();
+        debug_assert!(is_added || *of_second > 0, "only a key that was counted is removed");
+        if is_added {
+            (*keys, *of_second) = (*keys + 1, *of_second + 1);
+        } else if *of_second > 0 {
+            (*keys, *of_second) = (*keys - 1, *of_second - 1);
+        }
+        if *of_second == 0 {
+            by_second.remove(&second);
+        }
+        if *keys == 0 {
+            self.0.remove(&name);
+        }
+    }
+
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = HeldEndpoint> {
+        self.0.iter().filter_map(|((tenant, endpoint), (keys, by_second))| {
+            let oldest = LogTime::from_unix_ms(by_second.first_key_value()?.0 * 1_000);
+            Some(HeldEndpoint { tenant: tenant.clone(), endpoint: endpoint.clone(), keys: *keys, oldest })
+        })
+    }
+}
+
+/// How many keys are held, and where the oldest is. `held` is as [`add_up`] returns it. `None` if it is empty.
+pub(crate) fn summary(held: &[HeldEndpoint]) -> Option<String> {
+    let (oldest, keys) = (held.first()?, held.iter().map(|one| one.keys).sum::<u64>());
+    let (requests, which) = (counted(keys, "request"), if keys > 1 { "the oldest " } else { "" });
+    Some(format!("{requests} with an unknown outcome, {which}on {} of {}", oldest.endpoint, oldest.tenant))
+}
+
+/// Adds up the endpoints of several groups. The one with the oldest request comes first.
+pub(crate) fn add_up(endpoints: impl IntoIterator<Item = HeldEndpoint>) -> Vec<HeldEndpoint> {
+    let mut sums: BTreeMap<_, HeldEndpoint> = BTreeMap::new();
+    for one in endpoints {
+        let (keys, oldest) = (one.keys, one.oldest);
+        let sum = sums.entry((one.tenant.clone(), one.endpoint.clone())).or_insert(HeldEndpoint { keys: 0, ..one });
+        (sum.keys, sum.oldest) = (sum.keys + keys, sum.oldest.min(oldest));
+    }
+    let mut sums = Vec::from_iter(sums.into_values());
+    sums.sort_by_key(|sum| sum.oldest);
+    sums
+}

@@ -1,0 +1,76 @@
+//! Encodes and decodes the story of a key, and its retracted completions.
+
+use bytes::Bytes;
+
+use crate::base::time::LogTime;
+use crate::rules::reservation::correct::Retraction;
+use crate::rules::reservation::story::{Ending, RequestDetails, Story};
+use crate::storage::codec::record::{digest_from, digest_to, token_from, token_to};
+use crate::storage::codec::{CodecError, pb, wire};
+
+pub(super) fn story_to(story: &Story) -> pb::Story {
+    pb::Story {
+        began_at_unix_ms: story.began_at.unix_ms(),
+        cause: story.cause.to_string(),
+        request: Some(request_to(&story.request)),
+        ending: match &story.ending {
+            Ending::Open => None,
+            Ending::Failure(envelope) => Some(pb::story::Ending::Failure(digest_to(envelope))),
+            Ending::Verdict(envelope) => Some(pb::story::Ending::Verdict(digest_to(envelope))),
+        },
+    }
+}
+
+pub(super) fn story_from(story: Option<pb::Story>, what: &'static str) -> Result<Option<Box<Story>>, CodecError> {
+    let Some(story) = story else { return Ok(None) };
+    Ok(Some(Box::new(Story {
+        began_at: LogTime::from_unix_ms(story.began_at_unix_ms),
+        cause: story.cause.into(),
+        request: story.request.map(request_from).unwrap_or_default(),
+        ending: match story.ending {
+            None => Ending::Open,
+            Some(pb::story::Ending::Failure(envelope)) => Ending::Failure(digest_from(&envelope, what)?),
+            Some(pb::story::Ending::Verdict(envelope)) => Ending::Verdict(digest_from(&envelope, what)?),
+        },
+    })))
+}
+
+/// Writes the bytes of [`story_to`] without building the message, because every grant has a story.
+pub(super) fn write_story(to: &mut Vec<u8>, field: u8, story: &Story) {
+    wire::nested(to, field, |to| {
+        wire::number(to, 1, story.began_at.unix_ms());
+        wire::bytes(to, 2, story.cause.as_bytes());
+        write_request(to, 3, &story.request);
+        match &story.ending {
+            Ending::Open => {}
+            Ending::Failure(envelope) => wire::bytes(to, 4, &envelope.0),
+            Ending::Verdict(envelope) => wire::bytes(to, 5, &envelope.0),
+        }
+    });
+}
+
+pub(super) fn write_request(to: &mut Vec<u8>, field: u8, request: &RequestDetails) {
+    wire::nested(to, field, |to| {
+        wire::bytes(to, 1, &request.data);
+        wire::number(to, 2, request.is_protected.into());
+    });
+}
+
+pub(super) fn request_to(request: &RequestDetails) -> pb::RequestDetails {
+    pb::RequestDetails { data: Bytes::copy_from_slice(&request.data), protected: request.is_protected }
+}
+
+pub(super) fn request_from(request: pb::RequestDetails) -> RequestDetails {
+    RequestDetails { data: request.data.as_ref().into(), is_protected: request.protected }
+}
+
+pub(super) fn retraction_to(retraction: &Retraction) -> pb::Retraction {
+    pb::Retraction { token: Some(token_to(retraction.token)), envelope_digest: digest_to(&retraction.envelope) }
+}
+
+pub(super) fn retractions_from(all: Vec<pb::Retraction>, what: &'static str) -> Result<Vec<Retraction>, CodecError> {
+    let parse = |one: pb::Retraction| {
+        Ok(Retraction { token: token_from(one.token, what)?, envelope: digest_from(&one.envelope_digest, what)? })
+    };
+    all.into_iter().map(parse).collect()
+}
