@@ -1,5 +1,7 @@
 """The guarantees of the client's core, with scripted nodes and a simulated clock."""
 
+import json
+
 import pytest
 from simulation import Simulation, grant, in_turn, problem, reply
 from support import REQUEST
@@ -160,7 +162,10 @@ def test_begin_replaces_a_key_in_doubt_only_if_it_was_never_granted(
 
 
 def test_a_lease_is_extended_until_the_work_limit() -> None:
-    simulation = Simulation(in_turn(GRANTED, EXTENDED, problem("forbidden"), EXTENDED))
+    first = iter([GRANTED, EXTENDED, problem("forbidden")])
+    simulation = Simulation(
+        lambda send: next(first, None) or reply({"outcome": "extended", "lease_ms": json.loads(send.body)["lease_ms"]})
+    )
     state = simulation.started()
     KeepAlive(state, 100)
     for _ in range(100):
@@ -168,6 +173,7 @@ def test_a_lease_is_extended_until_the_work_limit() -> None:
         assert state.remaining() > 17
     simulation.advance(30)
     assert state.remaining() == 0
+    assert json.loads(simulation.sends[-1].body)["cause"] == "timeout"
 
 
 def test_a_stale_grant_is_not_extended_again() -> None:
@@ -217,9 +223,3 @@ def test_a_contract_is_renewed_with_its_tag_and_kept_while_the_store_is_away() -
         revisions.append(contract.revision if contract else None)
     assert revisions == [None, None, 3, 3, 3, 3]
     assert [dict(send.headers).get("if-none-match") for send in simulation.sends] == [None, None, '"3"', '"3"']
-
-
-def test_an_older_node_is_asked_for_keys_in_progress_by_their_old_name() -> None:
-    simulation = Simulation(in_turn(problem("input-invalid"), reply({"keys": [], "next": "0.a"})))
-    assert run_blocking(simulation.store.key_page("shop", "in_progress", None, None)) == ([], "0.a")
-    assert [send.target.partition("?")[2] for send in simulation.sends] == ["state=in_progress", "state=held"]

@@ -1,8 +1,10 @@
 """Both clients against a real store."""
 
 import asyncio
+import json
 import os
 import threading
+import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -74,13 +76,11 @@ def test_only_the_last_claim_resolves_a_key(either: Client) -> None:
     assert not granted(either.reserve("k", REQUEST)).possible_duplicate
 
 
-def test_the_old_filter_for_keys_in_progress_warns_once(either: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_old_filter_for_keys_in_progress_is_refused(either: Client) -> None:
     granted(either.reserve("k", REQUEST))
     assert [key.key for key in either.list_keys_in_progress()] == ["k"]
-    assert "outcome_unknown" not in caplog.text
-    for _ in range(2):
-        assert [key.key for key in either.list_keys(state="held")] == ["k"]
-        assert caplog.text.count("outcome_unknown") == 1
+    with pytest.raises(ValueError, match=r"in_progress.*outcome_unknown"):
+        list(either.list_keys(state="held"))
 
 
 def test_list_watch_and_contract(either: Client) -> None:
@@ -154,6 +154,20 @@ def test_an_effect_that_raises(either: Client, error: Exception, state: str) -> 
     with pytest.raises(type(error)):
         either.run("k", REQUEST, effect)
     assert state_of(either, "k") == state
+
+
+def test_a_job_that_raises_reports_the_type_of_its_exception(
+    make_client: MakeClient, store: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def effect(_: Execution) -> Envelope:
+        raise LookupError("ada@example.com")
+
+    tenant = support.new_name()
+    with pytest.raises(LookupError):
+        make_client(store, tenant=tenant).run("order-7", REQUEST, effect)
+    with urllib.request.urlopen(f"http://{store.removeprefix('http://')}/v1/keys/{tenant}/order-7") as record:
+        assert json.load(record)["cause"] == "exception LookupError"
+    assert [line.partition(" key=")[2] for line in caplog.messages] == ["'order-7' cause='exception LookupError'"]
 
 
 @pytest.mark.parametrize(("body", "header"), [(1_200_000, 0), (3_000_000, 0), (0, 1_000_000)])

@@ -148,10 +148,10 @@ def test_after_a_timeout_outside_a_whole_response_is_stored_and_nothing_is_sent(
     api.post("/")(charge)
     answer = asyncio.run(serve_asgi(time_out, "/", KEY, b""))
     assert (answer.status, answer.body, answer.error) == (504, b"late", None)
-    assert (state_of(client, "k"), bool(tasks_run), caplog.text) == (
+    assert (state_of(client, "k"), bool(tasks_run), [line.partition("cause=")[2] for line in caplog.messages]) == (
         "held" if is_endless else "completed",
         not is_endless,
-        "",
+        ["'disconnect'"] if is_endless else [],
     )
 
 

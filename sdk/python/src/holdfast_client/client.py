@@ -252,8 +252,8 @@ class Client(BaseClient[ThreadRuntime]):
     ) -> Iterator[model.KeySummary]:
         """Yields the keys of a tenant, page by page.
 
-        Keys that a policy holds have the state `outcome_unknown`. `held` lists the keys in progress, and logs a warning
-        once: use `list_keys_in_progress`.
+        Keys that a policy holds have the state `outcome_unknown`. `held` raises `ValueError`: for the keys in
+        progress, use `list_keys_in_progress`.
         """
         yield from self.__keys(tenant, state, endpoint, page_size)
 

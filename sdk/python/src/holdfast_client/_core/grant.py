@@ -17,6 +17,7 @@ from .runtime import Cancel, PerProcess, Signal, log
 T = TypeVar("T")
 
 _LATE_COPY = "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag"
+_NO_OUTCOME = "an attempt has no outcome, so its key will be held unless a response follows"
 _MIN_PAUSE = 0.005
 _MIN_LEASE, _MAX_LEASE = 0.05, 3600.0
 # A record keeps 64 lapsed attempts, and is not granted after more. Those before this number flag every later grant.
@@ -101,8 +102,10 @@ class GrantState:
         """Releases, in the background, a grant that no caller has received."""
         self.runtime.spawn(self.try_release)
 
-    async def extend(self, lease: float, deadline: float | None = None) -> bool:
-        answer = await self._call("/v1/extend", {"lease_ms": wire.millis(lease)}, wire.extended_lease, deadline)
+    async def extend(self, lease: float, deadline: float | None = None, cause: str | None = None) -> bool:
+        """`cause` tells an operator why the attempt has ended without an outcome."""
+        fields = {"lease_ms": wire.millis(lease)} | ({"cause": cause} if cause else {})
+        answer = await self._call("/v1/extend", fields, wire.extended_lease, deadline)
         if answer.value is not None:
             self._finish_by = answer.sent_at + answer.value
         return answer.value is not None
@@ -134,6 +137,7 @@ class KeepAlive:
     def __init__(self, grant: GrantState, limit: float) -> None:
         self._grant = grant
         self._is_stopped = False
+        self._has_warned = False
         self._extension: Signal | None = None
         self._cancel: Cancel
         self.until = grant.runtime.now() + limit
@@ -143,25 +147,37 @@ class KeepAlive:
         self._is_stopped = True
         self._cancel()
 
-    async def stop_after(self, grace: float, timeout: float) -> None:
+    async def stop_after(self, grace: float, timeout: float, cause: str | None = None) -> None:
         """Stops, and makes the lease last for work that may continue, even if this process ends."""
         grant, started = self._grant, self._grant.runtime.now()
+        self._warn(cause)
         await self._stop_and_wait(timeout)
         now = grant.runtime.now()
-        lease = min(grace, self.until - now, _MAX_LEASE)
-        if 0 < grant.remaining() < lease:
-            with contextlib.suppress(StoreError):
-                await grant.extend(lease, timeout - (now - started))
+        await self._set_last_lease(min(grace, self.until - now, _MAX_LEASE), timeout - (now - started), cause)
 
-    async def lapse_now(self, timeout: float) -> bool:
+    async def lapse_now(self, timeout: float, cause: str | None) -> bool:
         """Stops, and shortens the lease to the store's minimum. Returns whether the store has confirmed that."""
         grant, started = self._grant, self._grant.runtime.now()
+        self._warn(cause)
         if not await self._stop_and_wait(timeout):
             return False
         try:
-            return await grant.extend(_MIN_LEASE, timeout - (grant.runtime.now() - started))
+            return await grant.extend(_MIN_LEASE, timeout - (grant.runtime.now() - started), cause)
         except StoreError:
             return False
+
+    def _warn(self, cause: str | None) -> None:
+        grant = self._grant
+        if cause and grant.granted.holds and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s: tenant=%r key=%r cause=%r", _NO_OUTCOME, grant.tenant, grant.key, cause)
+
+    async def _set_last_lease(self, at_least: float, timeout: float | None, cause: str | None) -> None:
+        """A cause is sent even if the lease is long enough, and then leaves its end where it is."""
+        left = self._grant.remaining()
+        if left > 0 and (cause or left < at_least):
+            with contextlib.suppress(StoreError):
+                await self._grant.extend(max(left, at_least, _MIN_LEASE), timeout, cause)
 
     async def _stop_and_wait(self, timeout: float) -> bool:
         """Returns whether no extension is in flight any more: it would replace the lease that is set next."""
@@ -179,8 +195,11 @@ class KeepAlive:
         grant = self._grant
         extension = self._extension = grant.runtime.signal()
         try:
+            if not self._is_stopped and grant.runtime.now() >= self.until:
+                self._warn("timeout")
+                await self._set_last_lease(0.0, None, "timeout")
             # Under a stale grant the work continues, since it cannot be aborted safely, and its outcome is reported.
-            if not self._is_stopped and grant.runtime.now() < self.until and await grant.extend(grant.granted.lease):
+            elif not self._is_stopped and await grant.extend(grant.granted.lease):
                 self._schedule(self._until_due())
         except StoreError:
             self._schedule((grant.remaining() or grant.granted.lease) / (10 if grant.caller.try_resend() else 3))

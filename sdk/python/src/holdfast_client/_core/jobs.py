@@ -192,13 +192,19 @@ async def _execute(
         elif isinstance(error, NotNow):
             spent(error)
             execution.disposition = "released"
+        cause = f"exception {type(error).__name__}"
         if isinstance(error, Exception):
-            await _leave_unrecorded(grant, keep_alive, execution)
+            await _leave_unrecorded(grant, keep_alive, execution, cause)
+        elif not isinstance(error, GeneratorExit):
+            # A cancellation or an exit must not wait for the store.
+            grant.runtime.spawn(lambda: keep_alive.stop_after(0.0, _GRACE_TIMEOUT, cause))
         raise
     finally:
         grant.is_finished = True
     if execution.disposition in ("released", "lapses"):
-        result = Result(envelope, "released" if await _leave_unrecorded(grant, keep_alive, execution) else "unknown")
+        cause = f"status {envelope.status}" if envelope.status >= 400 else None
+        is_released = await _leave_unrecorded(grant, keep_alive, execution, cause)
+        result = Result(envelope, "released" if is_released else "unknown")
     else:
         result = await _record(store, grant, keep_alive, envelope, retention, added)
     if envelope is not returned:
@@ -226,18 +232,18 @@ async def _record(
     return Result(first, "replayed") if isinstance(first, Envelope) else Result(envelope, "unrecorded")
 
 
-async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution: Execution) -> bool:
+async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution: Execution, cause: str | None) -> bool:
     """Returns whether the key was released."""
     if execution.disposition == "released":
         keep_alive.stop()
         return await grant.try_release()
     if execution.grace or execution not in _expecting_retry:
-        await keep_alive.stop_after(execution.grace, _GRACE_TIMEOUT)
+        await keep_alive.stop_after(execution.grace, _GRACE_TIMEOUT, cause)
     elif grant.stays_flagged:
         keep_alive.stop()
         await grant.try_release()
     else:
-        await keep_alive.lapse_now(_GRACE_TIMEOUT)
+        await keep_alive.lapse_now(_GRACE_TIMEOUT, cause)
     return False
 
 

@@ -15,16 +15,12 @@ from .caller import Answer, Call, Caller
 from .grant import GrantState
 from .local_endpoints import LocalEndpoints
 from .recent_completions import RecentCompletions
-from .runtime import PerProcess, log
+from .runtime import PerProcess
 from .trail import Trail
 from .view import parse_epoch
 from .withdrawals import Withdrawals
 
 _NONCE_BYTES = 16
-_OLD_FILTER = (
-    'state="held" lists the keys in progress: call list_keys_in_progress, '
-    'or pass "outcome_unknown" for keys that are held for an operator'
-)
 
 
 @dataclass(slots=True)
@@ -44,6 +40,7 @@ class Reservation:
     caller: bytes | None = None
     """The digest of the credentials and the host name of a request. The key belongs to it, unless it is `shared`."""
     shared: bool = False
+    correlation_id: str | None = None
 
 
 @dataclass(slots=True)
@@ -63,7 +60,6 @@ class Store:
         self.runtime = caller.runtime
         self.reporters = Reporters(caller)
         self._local_endpoints = LocalEndpoints()
-        self._has_warned_of_filter = False
         self._recent = PerProcess(lambda: RecentCompletions(caller))
         self._withdrawals = PerProcess(lambda: Withdrawals(caller, self.lookup))
 
@@ -91,6 +87,7 @@ class Store:
             "repeatable": reservation.repeatable or None,
             "caller": reservation.caller and reservation.caller.hex(),
             "shared": reservation.shared or None,
+            "correlation_id": reservation.correlation_id,
         }
         call = Call(
             "/v1/reserve",
@@ -179,20 +176,13 @@ class Store:
     async def key_page(
         self, tenant: str, state: str | None, endpoint: str | None, after: str | None, limit: int | None = None
     ) -> tuple[list[model.KeySummary], str | None]:
-        async def page(state: str | None) -> tuple[list[model.KeySummary], str | None]:
-            target = _target(f"/v1/keys/{_segment(tenant)}", state=state, endpoint=endpoint, after=after, limit=limit)
-            return (await self.caller.call(Call(target, is_regional=True), wire.key_page)).value
-
-        if state == "held" and not self._has_warned_of_filter:
-            self._has_warned_of_filter = True
-            log.warning(_OLD_FILTER)
-        try:
-            return await page(state)
-        except StoreError as error:
-            if state != "in_progress" or error.code != "input-invalid":
-                raise
-        # Nodes before 0.9.0 know only the old name. Each page may come from another node.
-        return await page("held")
+        if state == "held":
+            raise ValueError(
+                'the filter "held" is gone: call list_keys_in_progress for the keys that are in_progress, '
+                'or pass "outcome_unknown" for those that are held for an operator'
+            )
+        target = _target(f"/v1/keys/{_segment(tenant)}", state=state, endpoint=endpoint, after=after, limit=limit)
+        return (await self.caller.call(Call(target, is_regional=True), wire.key_page)).value
 
     async def watch(self, tenant: str, after: str | None, wait: float) -> model.Changes:
         target = _target("/v1/watch", tenant=tenant, after=after)

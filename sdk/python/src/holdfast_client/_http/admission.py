@@ -17,6 +17,9 @@ from .envelopes import header
 from .problems import Refusal
 from .rules import EffectiveRules, is_never_stored
 
+_ID_HEADERS = frozenset({"correlation-id", "x-correlation-id", "x-request-id", "traceparent"})
+# The store keeps no more of a correlation id.
+_MAX_ID_LENGTH = 128
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _FIRST_SENT = "repeatability-first-sent"
 _MAX_AHEAD = 86_400
@@ -85,6 +88,13 @@ def endpoint_name(method: str, path: str) -> str:
     if len(name) <= 256 and name.isascii() and name.isprintable():
         return name
     return f"{re.sub(r'[^ -~]', '?', name[:180])}#{hashlib.sha256(name.encode()).hexdigest()}"
+
+
+def correlation_id(headers: Headers) -> str | None:
+    """Returns the id under which the service probably logs a request."""
+    sent = {name: value for name, value in reversed(headers) if name in _ID_HEADERS}
+    named = sent.get("correlation-id") or sent.get("x-correlation-id") or sent.get("x-request-id")
+    return (named or sent.get("traceparent", "").partition("-")[2].partition("-")[0])[:_MAX_ID_LENGTH] or None
 
 
 def product(headers: Headers, client_header: str = "") -> str:

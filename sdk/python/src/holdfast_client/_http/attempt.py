@@ -35,6 +35,8 @@ from .rules import RECORDED, REDIRECTS, Ending
 from .upload import Upload
 
 _PAGE_HEADERS = ("x-frame-options", "content-security-policy")
+# What timeout middleware answers.
+_TIMEOUTS = (408, 503, 504)
 _UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers"
 
 
@@ -76,6 +78,7 @@ class Attempt:
         self.has_error_page = False
         """A 500 is the framework's page for an unhandled exception. It may show a traceback, and is not stored."""
         self._has_broken_off = False
+        self._exception_type = "Exception"
         tracing = {name: header(admitted.head.headers, name) for name in TRACING_HEADERS}
         self.execution = Execution(grant, {name: value for name, value in tracing.items() if value is not None})
         self._shared = admitted.endpoint.shared
@@ -162,6 +165,8 @@ class Attempt:
     def note_cause(self, error: BaseException | None) -> None:
         """The response may be made from this exception, and so may have the status of another service."""
         self._effects.received |= exceptions.received_statuses(error)
+        if error is not None:
+            self._exception_type = type(error).__name__
 
     def break_off(self) -> None:
         """The body of the response will not end. The application may do its work while it writes that."""
@@ -189,7 +194,7 @@ class Attempt:
         ending = self.ending(status) if answer or self.has_raised else "lapses"
         if ending not in RECORDED:
             self.endpoint.report("died")
-            await self.give_up_key(ending)
+            await self.give_up_key(ending, self.cause(status if answer or self.has_raised else None))
         elif self.is_partial:
             await self.record(ending, encode_outcome(status, "size-exceeded", None), (), "size-exceeded")
         else:
@@ -203,12 +208,27 @@ class Attempt:
         """Releases the key or lets it lapse before the caller is answered, so that a retry finds it that way."""
         until = self._shared.runtime.now() + self._shared.record_limit
         ending = self.ending(status)
-        is_released = await self.give_up_key(ending)
+        is_released = await self.give_up_key(ending, self.cause(status))
         if status in REDIRECTS and ending == "released":
             await redirects.remember(self._admitted, self._reservation, status, headers, until)
         return self.mark_unrecorded(status, headers, is_released=is_released)
 
-    async def give_up_key(self, ending: Ending) -> bool:
+    def cause(self, status: int | None, *, is_outlasted: bool = False) -> str | None:
+        """Why the attempt has no outcome; `None` if the application leaves its completion to others, or to a retry.
+
+        `status` is `None` if the application was cancelled. `is_outlasted`: it has worked on after its response.
+        """
+        if status is None and self.work_time_left() == 0:
+            return "timeout"
+        if status is None or self._has_broken_off or self._upload.is_broken:
+            return "disconnect"
+        if self.is_exception(status):
+            return f"exception {self._exception_type}"
+        if is_outlasted and status in _TIMEOUTS:
+            return "timeout"
+        return None if status < 400 and self.execution.disposition else f"status {status}"
+
+    async def give_up_key(self, ending: Ending, cause: str | None) -> bool:
         """Ends the execution without a record. Returns whether a retry is known to run at once."""
         grant, limit = self._grant, self._shared.record_limit
         grant.is_finished = True
@@ -217,9 +237,9 @@ class Attempt:
             return await grant.try_release(limit)
         if ending == "failed":
             # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
-            return await self._keep_alive.lapse_now(limit) and not grant.granted.holds
+            return await self._keep_alive.lapse_now(limit, cause) and not grant.granted.holds
         # An exception stops no other task or thread, so the lease runs out.
-        await self._keep_alive.stop_after(self.execution.grace, limit)
+        await self._keep_alive.stop_after(self.execution.grace, limit, cause)
         return False
 
     def mark_unrecorded(self, status: int, headers: Headers, *, is_released: bool) -> Headers:

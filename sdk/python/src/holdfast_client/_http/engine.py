@@ -23,6 +23,7 @@ from .admission import (
     Head,
     KeyHeader,
     admit,
+    correlation_id,
     described_headers,
     endpoint_name,
     is_keyed_write,
@@ -252,6 +253,7 @@ class Admitted:
             # The name of an unverified webhook is in its keys, and a forgery must not take an id for its own host name.
             caller=None if rules.webhook == "unverified" else self.caller,
             shared=self._is_shared and rules.webhook != "unverified",
+            correlation_id=correlation_id(head.headers),
         )
 
 

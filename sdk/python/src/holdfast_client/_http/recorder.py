@@ -153,7 +153,8 @@ class Recorder:
             await self.end(is_caller_gone=is_caller_gone)
             if self._state == "outlasted":
                 self._state = "done"
-                await self._attempt.give_up_key(self._attempt.ending(self._status))
+                cause = self._attempt.cause(self._status, is_outlasted=True)
+                await self._attempt.give_up_key(self._attempt.ending(self._status), cause)
             self._report_late_failure()
         finally:
             self._shared.responses.free(self._share)

@@ -31,6 +31,11 @@ _NEVER_STORED = frozenset(
     x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
     x-cloud-trace-context x-correlation-id x-request-id""".split()
 )
+# Endings of headers that hand out a credential. Whoever may look up keys could act as the caller with one.
+_CREDENTIALS = tuple(
+    """access-token api-key auth-token authorization csrf-token id-token jwt refresh-token security-token session-token
+    set-cookie subject-token xsrf-token""".split()
+)
 _OWN_PREFIXES = ("holdfast-", "idempotency-", "idempotent-", "repeatability-")
 _SUCCESSES = range(200, 300)
 _DEFAULT_BODY_BYTES = 256 * 1024
@@ -108,7 +113,7 @@ class Rules:
         wait: Seconds that a request waits for a running attempt of its key.
         work_limit: Seconds for which the lease of an execution is extended.
         statuses: The statuses that are stored.
-        headers: The response headers that are stored. `*` stands for all but `set-cookie`.
+        headers: The response headers that are stored. `*` stands for all but cookies and other credentials.
         max_request_bytes: The store compares this part of a request. The response to a longer one is not replayed.
         max_response_bytes: Of a longer response only the outcome is stored.
     """
@@ -216,7 +221,7 @@ class EffectiveRules:
 
     def stores_header(self, name: str) -> bool:
         # A body cannot be read without its type and encoding.
-        is_named = _ALL_HEADERS in self._headers or name in self._headers
+        is_named = name in self._headers or (_ALL_HEADERS in self._headers and not name.endswith(_CREDENTIALS))
         return (is_named or name in ("content-type", "content-encoding")) and not is_never_stored(name)
 
     def _listed(self, is_grpc: bool) -> Collection[int] | None:
