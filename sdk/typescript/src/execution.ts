@@ -16,7 +16,7 @@ const STORAGE = Symbol.for("holdfast.scope");
 
 /** What else a response may say about its key. */
 export interface DispositionOptions {
-  /** With `lapses`: the work may continue for this time elsewhere, so the key is held and no retry runs beside it. */
+  /** With `lapses`: the work may continue for this time elsewhere, so the key is kept and no retry runs beside it. */
   graceMs?: number | undefined;
   /** The response that the handler stopped waiting for. If it comes within `graceMs`, retries get it. */
   late?: Promise<Response | EnvelopeInit | undefined> | undefined;

@@ -1,4 +1,4 @@
-/** Receives what an operator should look at. The message is constant; fields never have a body, a key or a secret. */
+/** Receives what an operator should look at. The message is constant; fields never have a body or a secret. */
 export type Log = (message: string, fields: Record<string, unknown>) => void;
 
 /** Wraps the application's log, so that its exceptions cannot change the outcome of a request. */

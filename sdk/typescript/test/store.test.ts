@@ -19,9 +19,7 @@ import { deferred } from "../src/platform/timers.js";
 import {
   eventually,
   failureOf,
-  problem,
   run,
-  scriptedNode,
   serve,
   start,
   startStore,
@@ -79,31 +77,27 @@ test("a minted key has the epoch that the client has seen", async () => {
   assert.match(begun.key, /^hf1\.local\.1\./);
 });
 
-test("the old filter for keys in progress warns once", async () => {
+test("the old filter for keys in progress is refused", async () => {
   await granted("running", "k");
-  for (const [state, warnings] of [
-    ["in_progress", 0],
-    ["held", 1],
-    ["held", 1],
-  ] as const) {
-    assert.equal(
-      (await all(state === "held" ? client.list("running", { state }) : client.listInProgress("running"))).length,
-      1,
-    );
-    assert.equal(logged.filter((message) => message.includes("outcome_unknown")).length, warnings);
-  }
-  logged.length = 0;
+  assert.equal((await all(client.listInProgress("running"))).length, 1);
+  assert.throws(() => client.list("running", { state: "held" as never }), /in_progress.*outcome_unknown/);
 });
 
-test("an older node is asked for keys in progress by their old name", async () => {
-  const node = await scriptedNode(({ path, res }) =>
-    path.endsWith("state=held") ? { keys: [] } : problem(res, "input-invalid", { retryable: false }),
-  );
-  assert.deepEqual(await all(new Client({ nodes: [node.address] }).listInProgress("shop")), []);
-  assert.deepEqual(
-    node.calls.map(({ path }) => path.split("?")[1]),
-    ["state=in_progress", "state=held"],
-  );
+test("a job that throws reports its trace and the type of its error", async (t) => {
+  const [name, traceId] = [Symbol.for("opentelemetry.js.api.1"), "1".repeat(32)];
+  const inject = (_: unknown, carrier: object) =>
+    Reflect.set(carrier, "traceparent", `00-${traceId}-${"2".repeat(16)}-01`);
+  Reflect.set(globalThis, name, { context: { active() {} }, propagation: { inject } });
+  t.after(() => Reflect.deleteProperty(globalThis, name));
+  const lines: unknown[] = [];
+  const logging = new Client({ nodes: [store.address], log: (_, fields) => lines.push(fields) });
+  t.after(() => logging.close());
+  const [tenant, key, cause] = ["causes", "order-7", "exception RangeError"];
+  const fail = () => Promise.reject(new RangeError("ada@example.com"));
+  await assert.rejects(logging.run(key, 7, fail, { tenant }), RangeError);
+  const response = await fetch(`http://${store.address}/v1/keys/${tenant}/${key}`);
+  const record = (await response.json()) as Record<string, unknown>;
+  assert.deepEqual([record.cause, record.correlation_id, lines], [cause, traceId, [{ tenant, key, cause }]]);
 });
 
 test("keys are listed in pages and watched", async () => {

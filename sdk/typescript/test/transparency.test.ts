@@ -201,7 +201,8 @@ for (const [name, serverOf] of Object.entries(SERVERS)) {
       for (const headers of [{}, { "idempotency-key": newKey() }])
         assert.deepEqual({ ...current, seen: await observe(protectedAddress, headers) }, expected);
     }
-    const unexpected = logged.splice(0).filter((entry) => !String(entry).startsWith("a replay will lack a header"));
+    const usual = /^\["(a replay will lack a header|an attempt has no outcome.*"cause":"(disconnect|exception Error)")/;
+    const unexpected = logged.splice(0).filter((entry) => !usual.test(JSON.stringify(entry)));
     assert.deepEqual(unexpected, []);
   });
 }

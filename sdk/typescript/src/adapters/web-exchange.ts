@@ -39,7 +39,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
   readonly result = deferred<{ response: Response; isOwn?: boolean } | Promise<never>>();
   readonly #framework: WebFramework<Subject>;
   #held: HeldWebResponse | undefined;
-  #exception: unknown;
+  exception: unknown;
 
   constructor(framework: WebFramework<Subject>) {
     const { raw } = framework;
@@ -114,7 +114,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
       const send = (marked: Response) => this.result.resolve({ response: marked });
       this.#held = new HeldWebResponse(response, { isFromError, thrown, earlier, send, signal });
     } catch (error) {
-      this.#exception = error;
+      this.exception = error;
       // The framework gets the exception unchanged, once the response that it will make of it is stored.
       const reading = responseOfThrown(error);
       if (!execution) this.rethrow();
@@ -128,7 +128,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
   }
 
   rethrow(): void {
-    this.fail(this.#exception);
+    this.fail(this.exception);
   }
 
   async respond(response: WholeResponse): Promise<void> {

@@ -7,7 +7,7 @@ import { NotNow } from "../saga/signals.js";
 import { type Decision, decisionAfterHandler, decisionBeforeHandler } from "./decision.js";
 import { Definitions } from "./definitions.js";
 import { HoldfastError } from "./errors.js";
-import { execute, NoResultError, type RunOptions, runJob, type SagaRan, UNAVAILABLE } from "./job.js";
+import { execute, LeftToLapse, NoResultError, type RunOptions, runJob, type SagaRan, UNAVAILABLE } from "./job.js";
 import { checkEager, checkFinished, decodeResult, encodeResult } from "./results.js";
 import { StoreClient } from "./store-client.js";
 import type { Conflict } from "./types.js";
@@ -73,7 +73,7 @@ export class Client extends StoreClient {
     const { status, response } = await runJob(this, key, request, options, async (execution) => {
       result = checkFinished(await effect(execution));
       if (execution.chosen?.disposition === "released") throw new NotNow();
-      if (execution.chosen?.disposition === "lapses") throw new Error("the effect has let its key lapse");
+      if (execution.chosen?.disposition === "lapses") throw new LeftToLapse("the effect has let its key lapse");
       try {
         return { status: "completed", response: encodeResult(result) };
       } catch (error) {

@@ -9,6 +9,7 @@ import { HoldfastError } from "./errors.js";
 import type { Checkpoint, Completed, EnvelopeInit, FencingToken, Held } from "./types.js";
 import * as wire from "./wire.js";
 
+const NO_OUTCOME = "an attempt has no outcome, so its key will be held unless a response follows";
 const LATE_COPY = "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag";
 
 /**
@@ -39,6 +40,7 @@ export class Grant {
   readonly #log: Log | undefined;
   #finishBy: number;
   #isStarted = false;
+  #hasWarned = false;
 
   /** @internal The times count from before the send; the store counts from its receipt, which is later. */
   constructor(
@@ -127,9 +129,14 @@ export class Grant {
     return this.#release({ refusal: wire.envelopeMessage(response), caller });
   }
 
-  /** Restarts the lease, counted from before the request is sent. After an error, assume that it was not extended. */
-  async extend(leaseMs: number = this.leaseMs): Promise<Held> {
-    const { message, sentAt } = await this.#call("/v1/extend", { lease_ms: Math.ceil(leaseMs) });
+  /**
+   * Restarts the lease, counted from before the request is sent. After an error, assume that it was not extended.
+   *
+   * @param cause For an operator, if the attempt has ended without an outcome: `timeout`, `disconnect`, `exception` and
+   * its type, or `status` and its number.
+   */
+  async extend(leaseMs: number = this.leaseMs, cause?: string): Promise<Held> {
+    const { message, sentAt } = await this.#call("/v1/extend", { lease_ms: Math.ceil(leaseMs), cause });
     const result = wire.held(message, "extended");
     this.#finishBy = result.held ? sentAt + wire.number(message.lease_ms) : 0;
     return result;
@@ -142,6 +149,13 @@ export class Grant {
     // The store keeps only the checkpoints of a saga in order.
     if (!isFirstEffect && !name.startsWith("saga:")) this.#log?.(LATE_COPY, { checkpoint: name });
     return wire.held(message, "checkpointed");
+  }
+
+  /** @internal Logs, once, why the key is about to be held. */
+  warnIfHolds(cause: string | undefined): void {
+    if (!cause || !this.holds || this.#hasWarned) return;
+    this.#hasWarned = true;
+    this.#log?.(NO_OUTCOME, { tenant: this.tenant, key: this.key, cause });
   }
 
   /** @internal Takes one resend from the client's retry budget, for a call that is made again. */

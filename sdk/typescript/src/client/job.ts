@@ -8,10 +8,19 @@ import { warnOnce } from "../log.js";
 import { brand } from "../platform/brand.js";
 import { hex } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
+import { within } from "../platform/timers.js";
+import { activeTraceparent } from "../platform/tracing.js";
 import type { SagaEnd } from "../saga/attempt.js";
 import { NotNow } from "../saga/signals.js";
 import { type Grant, lateGrant } from "./grant.js";
-import { completePersistently, ENVELOPE_REFUSED, isEnvelopeRefused, Keepalive, WORK_LIMIT_MS } from "./lease.js";
+import {
+  causeOfError,
+  completePersistently,
+  ENVELOPE_REFUSED,
+  isEnvelopeRefused,
+  Keepalive,
+  WORK_LIMIT_MS,
+} from "./lease.js";
 import { digestOfOmitted, OMITTED_HEADER } from "./omitted.js";
 import type { StoreClient } from "./store-client.js";
 import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
@@ -20,6 +29,8 @@ const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
 /** Completes a key without a result. Released clients know no other reason that fits. */
 export const UNAVAILABLE = encodeOutcome(200, "size-exceeded");
 const JOB_WAIT_MS = 10_000;
+/** How long the error of a job waits for the store to learn its type. */
+const CAUSE_LIMIT_MS = 5000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 const QUEUE_HEADER = "job-queue";
 
@@ -88,6 +99,9 @@ export class NoResultError extends Error {
 }
 brand(NoResultError, "NoResultError");
 
+/** The effect has returned, and leaves the completion of its key to another process. */
+export class LeftToLapse extends Error {}
+
 type Work = (execution: Execution) => Promise<SagaEnd>;
 
 export async function runJob(
@@ -104,7 +118,8 @@ export async function runJob(
   const queue = options.queue && encodeURI(options.queue);
   if (queue) added.push([QUEUE_HEADER, queue]);
   const repeatable = options.repeatable === true;
-  const outcome = await client.reserve({ tenant, key, endpoint, request, leaseMs, waitMs, repeatable, signal });
+  const call = { tenant, key, endpoint, request, leaseMs, waitMs, repeatable, signal };
+  const outcome = await client.reserve({ ...call, correlationId: activeTraceparent()?.split("-")[1] });
   if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work, added);
   if (outcome.outcome !== "replay") throw new NoResultError(outcome);
   const [stored = omitted] = valuesOf(outcome.envelope.headers, OMITTED_HEADER);
@@ -152,10 +167,12 @@ export async function execute(
     const statesNoEffect = error instanceof NotNow || (isClean && !execution.chosen);
     if (statesNoEffect && trySpend(Object(error), startedAt)) execution.setDisposition("released");
     const { disposition, graceMs } = execution.chosen ?? {};
+    const cause = error instanceof LeftToLapse ? undefined : causeOfError(error);
     if (disposition === "released") await release();
-    else if (graceMs) await keepalive.stopAndHold(graceMs);
+    else if (graceMs) await keepalive.stopAfter(graceMs, cause);
     else if (error instanceof NotNow || execution.expectsRetry || hasStopped)
-      await keepalive.stopAndLapse().catch(() => {});
+      await keepalive.stopAndLapse(cause).catch(() => {});
+    else await within(CAUSE_LIMIT_MS, keepalive.stopAfter(0, cause));
     throw error;
   } finally {
     execution.hasEnded = true;

@@ -48,31 +48,37 @@ export class Keepalive {
     this.#cancel?.();
   }
 
-  /** Stops, and extends the lease once more, so that it holds for `ms` even if the process ends. Never rejects. */
-  async stopAndHold(ms: number): Promise<void> {
+  /**
+   * Stops, and extends the lease once more, so that it lasts for `ms` even if the process ends. A cause is sent even if
+   * the lease is long enough. Never rejects.
+   */
+  async stopAfter(ms: number, cause?: string): Promise<void> {
+    const grant = this.#grant;
     this.stop();
+    grant.warnIfHolds(cause);
     // An extension in flight would shorten the lease again.
     await this.#extending;
     const leaseMs = Math.min(ms, this.until - now(), MAX_LEASE_MS);
-    while (this.#grant.remainingMs > 0 && this.#grant.remainingMs < leaseMs) {
+    while (grant.remainingMs > 0 && (cause || grant.remainingMs < leaseMs)) {
       try {
-        await this.#grant.extend(leaseMs);
+        await grant.extend(Math.max(leaseMs, grant.remainingMs, MIN_LEASE_MS), cause);
         return;
       } catch (error) {
-        if (!maySucceedLater(error)) return;
+        if (!maySucceedLater(error) || grant.remainingMs >= leaseMs) return;
         await sleep(this.#pauseMs());
       }
     }
   }
 
   /** Stops, and cuts the lease to the shortest one, so that the attempt lapses at once. */
-  async stopAndLapse(): Promise<Held> {
+  async stopAndLapse(cause: string | undefined): Promise<Held> {
     this.stop();
+    this.#grant.warnIfHolds(cause);
     if (!this.#grant.holds && this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT)
       return this.#grant.release();
     // An extension in flight would lengthen the lease again.
     await this.#extending;
-    return this.#grant.extend(MIN_LEASE_MS);
+    return this.#grant.extend(MIN_LEASE_MS, cause);
   }
 
   /** A third of the lease passes before an extension, which leaves time for two more tries and a slow response. */
@@ -90,8 +96,17 @@ export class Keepalive {
     if (this.#isStopped) return;
     this.#cancel = after(inMs, () => {
       this.#cancel = undefined;
-      if (now() < this.until) this.#extending = this.#extend();
+      this.#extending = now() < this.until ? this.#extend() : this.#reportTimeout();
     });
+  }
+
+  async #reportTimeout(): Promise<void> {
+    const grant = this.#grant;
+    grant.warnIfHolds("timeout");
+    await (grant.remainingMs > 0 && grant.extend(Math.max(grant.remainingMs, MIN_LEASE_MS), "timeout").catch(() => {}));
+    this.#extending = undefined;
+    // `renew` schedules nothing while a call is in flight.
+    if (now() < this.until) this.#schedule(this.#dueInMs());
   }
 
   async #extend(): Promise<void> {
@@ -105,6 +120,11 @@ export class Keepalive {
     }
     this.#extending = undefined;
   }
+}
+
+/** The cause of an attempt that has thrown. It omits the message, which may have personal data. */
+export function causeOfError(error: unknown): string {
+  return `exception ${Object(error).constructor?.name || "Error"}`;
 }
 
 /** Repeats a completion for up to five minutes, with the lease kept alive. Throws the last error. */

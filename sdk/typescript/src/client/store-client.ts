@@ -1,7 +1,7 @@
 // The calls of the store's API, one method each. `Client` adds what is built from several calls.
 
 import { formatTag, mintTag, parseKey, type TaggedKey } from "../keys.js";
-import { guardedLog, type Log, warnOnce } from "../log.js";
+import { guardedLog, type Log } from "../log.js";
 import { hex, randomBytes } from "../platform/bytes.js";
 import { abortable } from "../platform/timers.js";
 import { TrafficReporter } from "../traffic/reporter.js";
@@ -17,7 +17,9 @@ import * as wire from "./wire.js";
 import { type KeyCall, Withdrawals } from "./withdrawals.js";
 
 const OLD_FILTER =
-  'the state "held" lists the keys in progress: call listInProgress, or pass "outcome_unknown" for keys that are held for an operator';
+  'the filter "held" is gone: call listInProgress for the keys that are in_progress, or pass "outcome_unknown" for those that are held for an operator';
+/** The store keeps no more of a correlation id. */
+const MAX_ID_LENGTH = 128;
 const NONCE_BYTES = 16;
 const WATCH_WAIT_MS = 30_000;
 
@@ -149,7 +151,7 @@ export class StoreClient {
 
   /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
   list(tenant: string, options: types.ListOptions = {}): AsyncGenerator<types.KeySummary, void> {
-    if (options.state === "held") warnOnce(this, OLD_FILTER, {});
+    if ((options.state as string) === "held") throw new TypeError(OLD_FILTER);
     return this.#list(tenant, options.state, options);
   }
 
@@ -261,6 +263,7 @@ export class StoreClient {
       caller: reserve.caller,
       shared: reserve.shared || undefined,
       repeatable: reserve.repeatable || undefined,
+      correlation_id: reserve.correlationId?.slice(0, MAX_ID_LENGTH) || undefined,
       nonce: nonce(),
       lease_ms: leaseMs,
       client_version: clientVersion || this.#clientVersion,
@@ -334,16 +337,8 @@ export class StoreClient {
   ): AsyncGenerator<T, void> {
     let after: string | undefined;
     do {
-      const page = (changes = {}) => {
-        const request = () => ({ path: wire.withQuery(path, { ...parameters, ...changes, after }) });
-        return this.#caller.call({ request, isRegional: true, signal });
-      };
-      const { message } = await page().catch((error) => {
-        const isRefused = error instanceof HoldfastError && error.code === "input-invalid";
-        // Nodes before 0.9.0 know only the old name. Each page may come from another node.
-        if (isRefused && parameters.state === "in_progress") return page({ state: "held" });
-        throw error;
-      });
+      const request = () => ({ path: wire.withQuery(path, { ...parameters, after }) });
+      const { message } = await this.#caller.call({ request, isRegional: true, signal });
       yield* read(message);
       after = wire.optional(message.next, wire.text);
     } while (after !== undefined);

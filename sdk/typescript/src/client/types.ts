@@ -90,6 +90,8 @@ export type Reserve = ({ request: DescribedRequest; digest?: never } | { digest:
   waitMs?: number | undefined;
   /** The work is safe to repeat, so the key is not held after a lapse. `critical` and a written `hold` overrule it. */
   repeatable?: boolean | undefined;
+  /** The id under which the service logs the work. If the key is held, an operator sees its first 128 characters. */
+  correlationId?: string | undefined;
   /** @internal The digest of the caller in hex. Unless `shared`, the key then belongs to that caller. */
   caller?: string | undefined;
   /** @internal */
@@ -195,10 +197,10 @@ export interface KeySummary extends KeyFacts {
 /** Selects the keys of a list. */
 export interface ListOptions {
   /**
-   * Keys that a policy holds are `outcome_unknown`. `held` lists the keys in progress, and logs a warning once: use
-   * `listInProgress`. `unfinished`: lapsed, outcome unknown, or released with a checkpoint.
+   * Keys that a policy holds are `outcome_unknown`. For the keys in progress, use `listInProgress`.
+   * `unfinished`: lapsed, outcome unknown, or released with a checkpoint.
    */
-  state?: Exclude<KeyState, "absent"> | "unfinished" | undefined;
+  state?: Exclude<KeyState, "absent" | "held"> | "unfinished" | undefined;
   endpoint?: string | undefined;
   /** Keys of one call, up to 1,000. Default: 100. */
   pageSize?: number | undefined;
@@ -236,7 +238,7 @@ export interface Contract {
   retentionMs: number;
   /** The stored statuses; `undefined` if those of the profile apply. */
   statuses: number[] | undefined;
-  /** The stored response headers. `*` stands for all that can be stored, except `set-cookie`. */
+  /** The stored response headers. `*` stands for all that can be stored, except cookies and other credentials. */
   headers: string[];
   maxBodyBytes: number;
   /** The request headers that are compared. */

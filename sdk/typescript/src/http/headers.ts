@@ -40,6 +40,13 @@ export function valuesOf(headers: HeaderLines, name: string): string[] {
   return headers.filter(([other]) => other === name).map(([, value]) => value);
 }
 
+/** The id under which the service probably logs a request. */
+export function correlationIdOf(headers: HeaderLines): string | undefined {
+  const first = (name: string) => headers.find((line) => line[0] === name)?.[1];
+  const named = first("correlation-id") || first("x-correlation-id") || first("x-request-id");
+  return named || first("traceparent")?.split("-")[1];
+}
+
 /** The value of a header that was sent once and is UTF-8; otherwise the empty text. */
 export function singleValueOf(headers: HeaderLines, name: string): string {
   const [value = "", ...more] = valuesOf(headers, name);

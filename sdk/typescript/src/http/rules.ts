@@ -29,7 +29,10 @@ const SEVERITIES = {
   low: { fail: "open", onLapse: "regrant", holdByDefault: false, retentionMs: HOUR_MS },
 } as const;
 
-/** Stands for all headers that can be stored, except `Set-Cookie`. */
+/** Headers that hand out a credential. Whoever may look up keys could act as the caller with one. */
+const CREDENTIAL =
+  /((access|auth|csrf|id|refresh|security|session|subject|xsrf)-token|api-key|authorization|jwt|set-cookie)$/;
+/** Stands for all headers that can be stored, except credentials. */
 const ALL_HEADERS = "*";
 
 /** What happens to a key: its response is stored, it is released for a retry, or its lease expires. */
@@ -66,7 +69,7 @@ export interface RuleOptions {
   waitMs?: number | undefined;
   /** How long the lease is extended while the application works. Default: 5 minutes. */
   workLimitMs?: number | undefined;
-  /** How long the key of an execution is held that a stop did not wait for. Default: the work limit. */
+  /** How long the key of an execution is kept that a stop did not wait for. Default: the work limit. */
   workAfterStopMs?: number | undefined;
   /** The statuses that are stored. */
   statuses?: readonly number[] | undefined;
@@ -148,9 +151,9 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
   };
 }
 
-/** Whether the rules select a response header. `Set-Cookie` is selected only by its name. */
+/** Whether the rules select a response header. A credential, such as `Set-Cookie`, is selected only by its name. */
 export function selectsHeader({ headers }: Rules, name: string): boolean {
-  return headers.includes(name) || (name !== "set-cookie" && headers.includes(ALL_HEADERS));
+  return headers.includes(name) || (headers.includes(ALL_HEADERS) && !CREDENTIAL.test(name));
 }
 
 function clamp(value: number | undefined, least: number, most: number): number | undefined {

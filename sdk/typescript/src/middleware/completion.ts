@@ -2,7 +2,13 @@
 // caller.
 
 import type { Grant } from "../client/grant.js";
-import { completePersistently, ENVELOPE_REFUSED, isEnvelopeRefused, type Keepalive } from "../client/lease.js";
+import {
+  causeOfError,
+  completePersistently,
+  ENVELOPE_REFUSED,
+  isEnvelopeRefused,
+  type Keepalive,
+} from "../client/lease.js";
 import type { Envelope, Held, Replay, Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
 import { storedCookies } from "../http/cookies.js";
@@ -24,6 +30,8 @@ import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 
 const PAGE_HEADERS = ["x-frame-options", "content-security-policy"];
+/** What timeout middleware answers. */
+const TIMEOUTS = [408, 503, 504];
 const UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers";
 const LATE_COOKIE =
   "a replay may lack a cookie that earlier middleware set after the response was stored: if retries need it, " +
@@ -90,7 +98,10 @@ export class Completion {
     if (ending === "lapses") return this.#lapse(response);
     const redirecting = within(shared.recordLimitMs, storeRedirect(this.#context, this.#reserve, response));
     // Both end before the response leaves, so that an immediate retry finds them done.
-    const [status] = await Promise.all([this.#release(ending === "failed"), redirecting.catch(() => {})]);
+    const [status] = await Promise.all([
+      this.#release(ending === "failed" && this.#causeOf(response)),
+      redirecting.catch(() => {}),
+    ]);
     this.#report(status);
     this.#context.detach(response.forward(this.#context.marks({ status })));
   }
@@ -168,6 +179,9 @@ export class Completion {
     if (end === "ended" || (isReady && end !== "broken")) return this.#reportRecord(await record(end));
     // A handler whose end cannot be seen has the rest of its lease.
     this.#keepalive.stop();
+    end ??= await within(this.#grant.remainingMs / 2, response.bodyEnd);
+    // The store takes a cause only while the lease runs.
+    if (end !== "ended") await this.#letLapse(!end && now() >= this.#keepalive.until ? "timeout" : "disconnect");
     end ??= await within(this.#grant.remainingMs, response.bodyEnd);
     if (end === "ended") return this.#reportRecord(await record(end));
     this.#report(end === "broken" ? "died" : "unknown");
@@ -190,12 +204,15 @@ export class Completion {
     this.#context.detach(sending.finally(() => shared.responses.free(this.#share)));
   }
 
-  /** Lets a retry run at once. A Release says that nothing was executed, and a lapse flags the next attempt. */
-  async #release(mayHaveExecuted: boolean, refusal?: Envelope): Promise<"released" | "unknown"> {
+  /**
+   * Lets a retry run at once. A Release says that nothing was executed. After a failure, which has a cause, the attempt
+   * lapses, which flags the next one.
+   */
+  async #release(cause: string | false, refusal?: Envelope): Promise<"released" | "unknown"> {
     this.#keepalive.stop();
-    const ending = mayHaveExecuted ? this.#keepalive.stopAndLapse() : this.#sendRelease(refusal);
+    const ending = cause ? this.#keepalive.stopAndLapse(cause) : this.#sendRelease(refusal);
     const result = await within(this.#context.shared.recordLimitMs, ending).catch(() => undefined);
-    return result?.held && !(mayHaveExecuted && this.#grant.holds) ? "released" : "unknown";
+    return result?.held && !(cause && this.#grant.holds) ? "released" : "unknown";
   }
 
   async #sendRelease(refusal: Envelope | undefined): Promise<Held> {
@@ -215,8 +232,9 @@ export class Completion {
     this.#report("died");
     const isFailed = exchange.hasThrown && !chosen && !this.#upload?.hasFailed;
     const isStored = isFailed && judgeException(this.#circumstances) === "stored_failure";
-    const ending = isStored ? this.#recordFailure() : chosen?.graceMs && this.#keepalive.stopAndHold(chosen.graceMs);
-    if (ending) await within<unknown>(shared.recordLimitMs, ending);
+    const cause = exchange.hasThrown && !this.#upload?.hasFailed ? causeOfError(exchange.exception) : "disconnect";
+    const ending = isStored ? this.#recordFailure() : this.#keepalive.stopAfter(chosen?.graceMs ?? 0, cause);
+    await within<unknown>(shared.recordLimitMs, ending);
     exchange.rethrow?.();
     await ending;
   }
@@ -225,9 +243,21 @@ export class Completion {
     return this.#record(this.#context.problem({ code: "handler-failed" }), undefined, true);
   }
 
-  #leaveBroken(response: HeldResponse): void {
+  /** Why the attempt of this response has no outcome. */
+  #causeOf(response: Judged): string {
+    if (this.#answersBrokenBody(response.status)) return "disconnect";
+    return hasDied(response) ? causeOfError(response.thrown) : `status ${response.status}`;
+  }
+
+  /** Reports the cause, and leaves the end of the lease where it is. */
+  #letLapse(cause: string): Promise<void> {
+    return within(this.#context.shared.recordLimitMs, this.#keepalive.stopAfter(0, cause));
+  }
+
+  async #leaveBroken(response: HeldResponse): Promise<void> {
     this.#context.shared.responses.free(this.#share);
     this.#report("died");
+    await this.#letLapse("disconnect");
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
   }
 
@@ -236,20 +266,22 @@ export class Completion {
     this.#report("unknown");
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
     // A handler whose end cannot be seen has the rest of its lease.
-    if (!ended) this.#keepalive.stop();
+    if (!ended) await this.#letLapse("timeout");
     const limitMs = ended ? this.#keepalive.until - now() : this.#grant.remainingMs;
     const end = await within(
       limitMs,
       Promise.race([late, ended ?? late]).then((arrived) => ({ arrived })),
     );
     const { saga } = this.#execution;
+    const cause = end && ended && !TIMEOUTS.includes(response.status) ? this.#causeOf(response) : "timeout";
     // A retry or a worker continues an unfinished saga, which it cannot once the key is completed.
-    if (!end || (saga && saga !== "finished")) return;
+    if (!end || (saga && saga !== "finished")) return ended && this.#letLapse(cause);
     const { arrived } = end;
     if (arrived && this.#endingOfLate(arrived) === "stored") await this.#recordLate(arrived, false);
-    else if (ending === "failed" || ending === "released") await this.#release(true);
+    else if (ending === "failed" || ending === "released") await this.#release(cause);
     // Only a response from an error is known to be that of a timeout. The handler may have sent this one itself.
     else if (ending === "stored_failure" && !response.isFromError) await this.#recordFailure();
+    else if (ended) await this.#letLapse(cause);
   }
 
   #endingOfLate(response: WholeResponse): Ending {
@@ -262,23 +294,26 @@ export class Completion {
     this.#reportRecord(await this.#record(...this.#encode(response), isOutcomeUnknown));
   }
 
-  /** The lease is extended for the grace period before the response leaves, so that a retry finds the key held. */
+  /** The lease is extended for the grace period before the response leaves, so that no retry runs meanwhile. */
   async #lapse(response: HeldResponse): Promise<void> {
     const { shared } = this.#context;
     const { graceMs = 0, late } = this.#execution.chosen ?? {};
     const graceEnd = now() + graceMs;
     this.#report("unknown");
-    const holding = this.#keepalive.stopAndHold(graceMs);
-    if (graceMs > 0) await within(shared.recordLimitMs, holding);
+    // The application leaves the completion to another process, or to a retry.
+    const isLeft = response.status < 400 && this.#execution.chosen?.disposition === "lapses";
+    const cause = late ? "timeout" : isLeft ? undefined : this.#causeOf(response);
+    const extending = this.#keepalive.stopAfter(graceMs, cause);
+    if (graceMs > 0 || cause) await within(shared.recordLimitMs, extending);
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
-    await holding;
+    await extending;
     const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
     const arrived = reading && (await within(graceEnd - now(), reading));
     if (!arrived) return;
     const ending = this.#endingOfLate(arrived);
     if (ending === "stored" || ending === "stored_failure") return this.#recordLate(arrived, ending !== "stored");
     const refusal = ending === "refused" ? this.#encode(arrived)[0] : undefined;
-    if (ending !== "lapses") this.#report(await this.#release(ending === "failed", refusal));
+    if (ending !== "lapses") this.#report(await this.#release(ending === "failed" && this.#causeOf(arrived), refusal));
   }
 
   /** Of a request that was compared in part no response is replayed: another request may have the same beginning. */

@@ -49,6 +49,7 @@ export interface Exchange<Request> {
   execute(execution: Execution | undefined): Promise<HeldResponse | undefined>;
   /** `execute` has no response because the application threw. With an execution, the exception waits for `rethrow`. */
   readonly hasThrown?: boolean;
+  readonly exception?: unknown;
   rethrow?(): void;
   /** Resolves when no handler is known to run any more. */
   handlersEnded?(): Promise<void>;

@@ -54,10 +54,10 @@ export class ProtectedRequest {
     if (refusal) context.refuse(refusal);
   }
 
-  /** The process is about to end: nothing more begins, and the key is held while begun work may continue elsewhere. */
+  /** The process is about to end: nothing more begins, and the key is kept while begun work may continue elsewhere. */
   async abandon(): Promise<void> {
     this.#isAbandoned = true;
-    await this.#keepalive?.stopAndHold(this.#context.rules.workAfterStopMs);
+    await this.#keepalive?.stopAfter(this.#context.rules.workAfterStopMs);
   }
 
   /** The store has compared only the beginning. Another request must not be told that it was executed. */

@@ -5,6 +5,7 @@ import type { Envelope, HomeEpoch, Replay, Reserve } from "../client/types.js";
 import { callerDigest, credentialsOf, hostNameOf } from "../http/caller.js";
 import { replayedCookies } from "../http/cookies.js";
 import {
+  correlationIdOf,
   describedHeaders,
   LIMITER_HINT,
   type MarkFacts,
@@ -109,6 +110,7 @@ export class RequestContext {
       failsClosed,
       clientVersion,
       repeatable,
+      correlationId: correlationIdOf(all),
       ...this.#callerOf(key),
     };
     // A sender may change the body of a webhook between deliveries.
