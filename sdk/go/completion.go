@@ -153,7 +153,7 @@ func (e *Execution) completeWithRetries(envelope *pb.Envelope) completion {
 }
 
 // leave ends the execution without a record. The verdict is Released only if a retry is known to run at once.
-func (e *Execution) leave(d Disposition, timeout time.Duration) (Verdict, error) {
+func (e *Execution) leave(d Disposition, cause string, timeout time.Duration) (Verdict, error) {
 	close(e.ended)
 	defer e.settled()
 	e.renewal.stop()
@@ -163,12 +163,15 @@ func (e *Execution) leave(d Disposition, timeout time.Duration) (Verdict, error)
 	switch {
 	// The contract may be outdated or unknown, and the grant says what the store does.
 	case d == holdNow, d == lapseNow && e.Holds:
-		return Unknown, e.renewal.endWith(ctx, minLease)
+		return Unknown, e.renewal.endWith(ctx, minLease, cause)
 	case d == Release, d == lapseNow && e.PossibleDuplicate && e.Number > maxLapsedFailures:
 		err = e.grant.Release(ctx)
 	case d == lapseNow:
-		err = e.renewal.endWith(ctx, minLease)
+		err = e.renewal.endWith(ctx, minLease, cause)
 	default:
+		if cause != "" {
+			e.renewal.runOut(ctx, cause)
+		}
 		return Unknown, nil
 	}
 	if err != nil {

@@ -33,7 +33,9 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	}
 	e.outer = FromContext(ctx)
 	var response Response
-	e.run(e.attach(ctx), func(ctx context.Context) { response, err = effect(ctx, e) }, func() { e.leave(Lapse, 0) })
+	e.run(e.attach(ctx), func(ctx context.Context) { response, err = effect(ctx, e) }, func() {
+		e.leave(Lapse, causePanic, defaultRecordTimeout)
+	})
 	disposition := cmp.Or(e.Disposition(), Store)
 	if _, inner := errors.AsType[innerNotNow](err); errors.Is(err, ErrNotNow) && !inner {
 		if disposition = Release; FromContext(ctx) != nil || running.IsOnStack() {
@@ -44,7 +46,11 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 		response.Status = int(envelope.Status)
 		return e.record(envelope, defaultRecordTimeout).result(response), nil
 	}
-	verdict, failure := e.leave(disposition, defaultRecordTimeout)
+	cause := e.causeOfStatus(response.Status)
+	if err != nil {
+		cause = causeOfError(err)
+	}
+	verdict, failure := e.leave(disposition, cause, defaultRecordTimeout)
 	if failure != nil {
 		c.log.Warn("a key was not released, and lapses", "endpoint", op.Endpoint, "error", failure)
 	}

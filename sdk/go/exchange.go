@@ -183,6 +183,7 @@ func (x *exchange) describe(body []byte) *Refusal {
 	x.call = reserveCall{
 		tenant: x.source.Tenant, key: x.key, endpoint: x.source.Endpoint, client: x.source.Client,
 		lease: x.Lease, retention: x.Retention, wait: x.Wait, failsClosed: !x.failsOpen(), repeatable: x.Repeatable,
+		correlationID: correlationID(x.header),
 	}
 	x.identifyCaller()
 	if trace := x.header.Get("Traceparent"); len(trace) <= maxNameBytes && !strings.ContainsFunc(trace, isUnprintable) {

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
@@ -68,6 +69,7 @@ type Grant struct {
 	omitted     string // The value of omittedHeader, or empty.
 	// A lost send of this call is granted anew if it arrives after the release. Nil if no send was lost.
 	lostReserve *pb.ReserveRequest
+	hasWarned   atomic.Bool
 
 	mu                sync.Mutex
 	startBy, finishBy time.Time
@@ -136,11 +138,15 @@ func (g *Grant) release(ctx context.Context, refusal *pb.Envelope, caller []byte
 
 // Extend restarts the lease with this length.
 func (g *Grant) Extend(ctx context.Context, lease time.Duration) error {
+	return g.extend(ctx, lease, "")
+}
+
+func (g *Grant) extend(ctx context.Context, lease time.Duration, cause string) error {
 	// A shorter lease may be in force even if the call fails.
 	if lease < g.Remaining() {
 		g.setFinishBy(time.Now().Add(lease))
 	}
-	request := &pb.ExtendRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, LeaseMs: rpc.Millis(lease)}
+	request := &pb.ExtendRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, LeaseMs: rpc.Millis(lease), Cause: cause}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Extend{Extend: request}})
 	extended := answer.GetExtend().GetExtended()
 	if extended != nil {

@@ -119,7 +119,11 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 		disposition = Lapse
 	}
 	if !disposition.keepsResponse() {
-		x.leave(marks, execution, disposition)
+		cause := execution.causeOfStatus(answerOfCode(ended.Code()).status)
+		if cause != "" && ctx.Err() != nil {
+			cause = causeTimeout
+		}
+		x.leave(marks, disposition, cause)
 		return reply, err
 	}
 	envelope, failure := encodeCall(reply, ended)
@@ -146,7 +150,7 @@ func isRecorded(marks http.Header) bool {
 func (x *exchange) abortCall(body []byte) {
 	envelope, err := encodeCall(nil, statusOf(handlerFailed(0).grpcError()))
 	if err != nil || !x.mayStorePanic(true) {
-		x.die(x.execution)
+		x.die(causePanic)
 		return
 	}
 	x.recorded(http.Header{}, x.keep(storeFailure, envelope, x.digestOfCall(body)))

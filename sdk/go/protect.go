@@ -115,15 +115,15 @@ func (x *exchange) recorded(header http.Header, done completion) {
 }
 
 // leave ends an execution without a record, before its caller is answered, so that a retry finds the key that way.
-func (x *exchange) leave(header http.Header, e *Execution, d Disposition) {
-	verdict, err := e.leave(d, x.RecordTimeout)
+func (x *exchange) leave(header http.Header, d Disposition, cause string) {
+	verdict, err := x.execution.leave(d, cause, x.RecordTimeout)
 	x.report(verdict, err)
 	x.mark(header, verdict, completion{})
 }
 
 // die ends an execution that has no response. A panic stops no other goroutine, so the lease runs out.
-func (x *exchange) die(e *Execution) {
-	_, err := e.leave(Lapse, x.RecordTimeout)
+func (x *exchange) die(cause string) {
+	_, err := x.execution.leave(Lapse, cause, x.RecordTimeout)
 	x.report("died", err)
 }
 

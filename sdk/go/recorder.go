@@ -201,7 +201,7 @@ func (r *recorder) finish() {
 		r.setHead(outer.status, r.ResponseWriter.Header().Clone())
 	// A handler that has given up, or whose error is still to be answered, has not succeeded.
 	case r.isCancelled:
-		r.x.leave(r.live, r.execution, cmp.Or(r.execution.Disposition(), Lapse))
+		r.x.leave(r.live, cmp.Or(r.execution.Disposition(), Lapse), causeTimeout)
 		r.setOuterHeader(r.live)
 		return
 	case r.hasError:
@@ -220,10 +220,10 @@ func (r *recorder) finish() {
 		r.endRelay(!r.isCancelled && !r.isLost && r.written >= r.length && !(r.hasError && r.status < 400))
 	case r.state != holding:
 	case !disposition.keepsResponse():
-		r.leave(disposition)
+		r.leave(disposition, r.cause(r.status))
 		r.send(passing)
 	case r.isShort():
-		r.leave(Lapse)
+		r.leave(Lapse, causeDisconnect)
 		r.send(passing)
 	default:
 		r.record()
@@ -255,9 +255,11 @@ func (r *recorder) fail(needsStatus bool) {
 	case r.state == relaying && r.isAbandonedDownload() && r.disposition().keepsResponse():
 		r.endRelay(false)
 		r.x.report("failed-late", nil)
-	case r.state == holding || r.state == relaying:
-		r.x.die(r.execution)
-		if r.state == holding && needsStatus {
+	case r.state == relaying:
+		r.x.die(causeDisconnect)
+	case r.state == holding:
+		r.x.die(r.cause(0))
+		if needsStatus {
 			r.ResponseWriter.WriteHeader(http.StatusInternalServerError)
 		}
 	default:
@@ -304,7 +306,25 @@ func (r *recorder) endWithError(status int, header http.Header) {
 	if disposition.keepsResponse() {
 		r.x.recorded(header, r.x.keep(disposition, r.x.failure(status), r.upload.digest()))
 	} else {
-		r.x.leave(header, r.execution, disposition)
+		cause := "exception error" // The framework does not show the error itself.
+		if status >= http.StatusBadRequest || r.execution.Disposition() != ByOutcome {
+			cause = r.cause(cmp.Or(status, http.StatusOK))
+		}
+		r.x.leave(header, disposition, cause)
+	}
+}
+
+// cause says why the attempt has no outcome. The status is 0 after a panic.
+func (r *recorder) cause(status int) string {
+	switch {
+	case r.upload.brokeBefore(status):
+		return causeDisconnect
+	case r.isCancelled:
+		return causeTimeout
+	case status == 0:
+		return causePanic
+	default:
+		return r.execution.causeOfStatus(status)
 	}
 }
 
@@ -374,9 +394,9 @@ func (r *recorder) endRelay(isWhole bool) {
 	disposition := r.disposition()
 	switch {
 	case !disposition.keepsResponse():
-		r.leave(disposition)
+		r.leave(disposition, r.cause(r.status))
 	case !isWhole && !r.isAbandonedDownload():
-		r.leave(Lapse)
+		r.leave(Lapse, causeDisconnect)
 	default:
 		var digest string
 		if isWhole && r.hash != nil {
@@ -407,9 +427,9 @@ func (r *recorder) record() {
 	r.send(passing)
 }
 
-func (r *recorder) leave(disposition Disposition) {
+func (r *recorder) leave(disposition Disposition, cause string) {
 	header := r.header.Clone()
-	r.x.leave(r.header, r.execution, disposition)
+	r.x.leave(r.header, disposition, cause)
 	if disposition == Release && keepsMethod(r.status) {
 		r.x.rememberRedirect(r.status, header)
 	}

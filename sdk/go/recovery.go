@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"iter"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
@@ -27,12 +28,14 @@ func (c *Client) Lookup(ctx context.Context, tenant, key string) (*pb.Record, er
 
 // Keys lists a tenant's keys in one state, or in all if that is unspecified. An error ends the list.
 //
-// Keys that a policy holds have the state KEY_STATE_OUTCOME_UNKNOWN. KEY_STATE_HELD lists other keys than its name
-// says, so it logs a warning once: use [Client.KeysInProgress].
+// Keys that a policy holds have the state KEY_STATE_OUTCOME_UNKNOWN. KEY_STATE_HELD is an error: for the keys in
+// progress, use [Client.KeysInProgress].
 func (c *Client) Keys(ctx context.Context, tenant string, state pb.KeyState) iter.Seq2[*pb.KeySummary, error] {
 	if state == pb.KeyState_KEY_STATE_HELD {
-		c.advice.Once("KEY_STATE_HELD lists the keys in progress: call KeysInProgress, " +
-			"or pass KEY_STATE_OUTCOME_UNKNOWN for keys that are held for an operator")
+		return func(yield func(*pb.KeySummary, error) bool) {
+			yield(nil, errors.New("holdfast: the filter KEY_STATE_HELD is gone: call KeysInProgress for the keys that are in_progress, "+
+				"or pass KEY_STATE_OUTCOME_UNKNOWN for those that are held for an operator, as outcome_unknown"))
+		}
 	}
 	return c.keys(ctx, tenant, state)
 }

@@ -44,27 +44,51 @@ func (r *renewal) run(ctx context.Context) {
 				pause /= 3
 			}
 		}
-		if !retry.Sleep(ctx, max(pause, minRenewalPause)) || r.left() <= 0 {
+		if !retry.Sleep(ctx, max(pause, minRenewalPause)) {
+			return
+		}
+		if r.left() <= 0 {
+			g.warnIfHolds(causeTimeout)
+			r.report(context.Background(), causeTimeout)
 			return
 		}
 	}
 }
 
 // endWith sets a last lease. It waits for an extension in flight, which would replace that.
-func (r *renewal) endWith(ctx context.Context, lease time.Duration) error {
+func (r *renewal) endWith(ctx context.Context, lease time.Duration, cause string) error {
 	r.stop()
+	r.grant.warnIfHolds(cause)
 	select {
 	case <-r.stopped:
-		return r.grant.Extend(ctx, lease)
+		return r.grant.extend(ctx, lease, cause)
 	case <-ctx.Done():
 		return abandoned(ctx, true)
+	}
+}
+
+// runOut is like endWith, and leaves the end of the lease where it is.
+func (r *renewal) runOut(ctx context.Context, cause string) {
+	r.stop()
+	r.grant.warnIfHolds(cause)
+	select {
+	case <-r.stopped:
+		r.report(ctx, cause)
+	case <-ctx.Done():
+	}
+}
+
+// report ignores a failure: the key lapses without its cause.
+func (r *renewal) report(ctx context.Context, cause string) {
+	if left := r.grant.Remaining(); left > 0 {
+		r.grant.extend(ctx, max(left, minLease), cause)
 	}
 }
 
 // extendToLimit makes the lease last for work that may continue, even if this process ends.
 func (r *renewal) extendToLimit(ctx context.Context) {
 	if lease := min(r.left(), maxLease); lease > max(r.grant.Remaining(), minLease) {
-		if err := r.endWith(ctx, lease); err != nil && err != ErrStale {
+		if err := r.endWith(ctx, lease, ""); err != nil && err != ErrStale {
 			r.grant.client.log.Warn("the lease of an unfinished execution was not extended", "error", err)
 		}
 	}

@@ -155,6 +155,7 @@ func checkTimes(lease, retention, wait, workLimit time.Duration) error {
 type reserveCall struct {
 	tenant, key, endpoint  string
 	client, traceparent    string
+	correlationID          string
 	fingerprint            *pb.Fingerprint
 	lease, retention, wait time.Duration
 	caller                 []byte // Nil if the key belongs to nobody.
@@ -179,7 +180,7 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	request := &pb.ReserveRequest{
 		Tenant: call.tenant, Key: call.key, Endpoint: call.endpoint, Fingerprint: call.fingerprint,
 		Nonce: []byte(rand.Text()), ClientVersion: call.client, WaitMs: new(rpc.Millis(call.wait)),
-		Caller: call.caller, Shared: call.shared, Repeatable: call.repeatable,
+		Caller: call.caller, Shared: call.shared, Repeatable: call.repeatable, CorrelationId: call.correlationID,
 	}
 	if call.lease != 0 {
 		request.LeaseMs = new(rpc.Millis(call.lease))

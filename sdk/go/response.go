@@ -44,6 +44,10 @@ var neverStored = strings.Fields(`b3 connection content-length date keep-alive p
 	uber-trace-id upgrade x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid
 	x-b3-traceid x-cloud-trace-context x-correlation-id x-request-id`)
 
+// Headers with these endings hand out a credential. Whoever may look up keys could act as the caller with one.
+var credentialEndings = strings.Fields(`access-token api-key auth-token authorization csrf-token id-token jwt refresh-token
+	security-token session-token set-cookie subject-token xsrf-token`)
+
 // Response is what every retry of a key gets.
 type Response struct {
 	Status int // An HTTP status. Default: 200.

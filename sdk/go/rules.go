@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"slices"
+	"strings"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 )
@@ -63,7 +64,11 @@ func (r rules) keyHeader() string {
 
 func (r rules) storesHeader(name string) bool {
 	return describesBody(name) || slices.Contains(r.contract.Headers, name) ||
-		name != "set-cookie" && slices.Contains(r.contract.Headers, "*")
+		slices.Contains(r.contract.Headers, "*") && !isCredential(name)
+}
+
+func isCredential(name string) bool {
+	return slices.ContainsFunc(credentialEndings, func(ending string) bool { return strings.HasSuffix(name, ending) })
 }
 
 func describesBody(name string) bool { return name == "content-type" || name == "content-encoding" }

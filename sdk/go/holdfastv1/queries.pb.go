@@ -29,6 +29,10 @@ type ListKeysRequest struct {
 	Endpoint      string                 `protobuf:"bytes,4,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
 	After         string                 `protobuf:"bytes,5,opt,name=after,proto3" json:"after,omitempty"`
 	Limit         *uint32                `protobuf:"varint,6,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
+	Failed        bool                   `protobuf:"varint,7,opt,name=failed,proto3" json:"failed,omitempty"`
+	Cause         string                 `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
+	SinceUnixMs   uint64                 `protobuf:"varint,9,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	UntilUnixMs   uint64                 `protobuf:"varint,10,opt,name=until_unix_ms,json=untilUnixMs,proto3" json:"until_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -105,6 +109,34 @@ func (x *ListKeysRequest) GetLimit() uint32 {
 	return 0
 }
 
+func (x *ListKeysRequest) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
+}
+
+func (x *ListKeysRequest) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *ListKeysRequest) GetSinceUnixMs() uint64 {
+	if x != nil {
+		return x.SinceUnixMs
+	}
+	return 0
+}
+
+func (x *ListKeysRequest) GetUntilUnixMs() uint64 {
+	if x != nil {
+		return x.UntilUnixMs
+	}
+	return 0
+}
+
 type ListKeysResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keys          []*KeySummary          `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
@@ -167,6 +199,9 @@ type KeySummary struct {
 	ChangedAtUnixMs uint64                 `protobuf:"varint,6,opt,name=changed_at_unix_ms,json=changedAtUnixMs,proto3" json:"changed_at_unix_ms,omitempty"`
 	CheckpointName  string                 `protobuf:"bytes,7,opt,name=checkpoint_name,json=checkpointName,proto3" json:"checkpoint_name,omitempty"`
 	ExpiresAtUnixMs uint64                 `protobuf:"varint,8,opt,name=expires_at_unix_ms,json=expiresAtUnixMs,proto3" json:"expires_at_unix_ms,omitempty"`
+	BeganAtUnixMs   uint64                 `protobuf:"varint,9,opt,name=began_at_unix_ms,json=beganAtUnixMs,proto3" json:"began_at_unix_ms,omitempty"`
+	Cause           string                 `protobuf:"bytes,10,opt,name=cause,proto3" json:"cause,omitempty"`
+	Revision        *uint32                `protobuf:"varint,11,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -253,6 +288,27 @@ func (x *KeySummary) GetCheckpointName() string {
 func (x *KeySummary) GetExpiresAtUnixMs() uint64 {
 	if x != nil {
 		return x.ExpiresAtUnixMs
+	}
+	return 0
+}
+
+func (x *KeySummary) GetBeganAtUnixMs() uint64 {
+	if x != nil {
+		return x.BeganAtUnixMs
+	}
+	return 0
+}
+
+func (x *KeySummary) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *KeySummary) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
 	}
 	return 0
 }
@@ -633,7 +689,7 @@ var File_holdfast_v1_queries_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\n" +
-	"\x19holdfast/v1/queries.proto\x12\vholdfast.v1\x1a\x1eholdfast/v1/reservations.proto\"\xcd\x01\n" +
+	"\x19holdfast/v1/queries.proto\x12\vholdfast.v1\x1a\x1eholdfast/v1/reservations.proto\"\xc3\x02\n" +
 	"\x0fListKeysRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1e\n" +
@@ -642,11 +698,16 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"unfinished\x12\x1a\n" +
 	"\bendpoint\x18\x04 \x01(\tR\bendpoint\x12\x14\n" +
 	"\x05after\x18\x05 \x01(\tR\x05after\x12\x19\n" +
-	"\x05limit\x18\x06 \x01(\rH\x00R\x05limit\x88\x01\x01B\b\n" +
+	"\x05limit\x18\x06 \x01(\rH\x00R\x05limit\x88\x01\x01\x12\x16\n" +
+	"\x06failed\x18\a \x01(\bR\x06failed\x12\x14\n" +
+	"\x05cause\x18\b \x01(\tR\x05cause\x12\"\n" +
+	"\rsince_unix_ms\x18\t \x01(\x04R\vsinceUnixMs\x12\"\n" +
+	"\runtil_unix_ms\x18\n" +
+	" \x01(\x04R\vuntilUnixMsB\b\n" +
 	"\x06_limit\"S\n" +
 	"\x10ListKeysResponse\x12+\n" +
 	"\x04keys\x18\x01 \x03(\v2\x17.holdfast.v1.KeySummaryR\x04keys\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\xb9\x02\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\xa6\x03\n" +
 	"\n" +
 	"KeySummary\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
@@ -656,7 +717,12 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12+\n" +
 	"\x12changed_at_unix_ms\x18\x06 \x01(\x04R\x0fchangedAtUnixMs\x12'\n" +
 	"\x0fcheckpoint_name\x18\a \x01(\tR\x0echeckpointName\x12+\n" +
-	"\x12expires_at_unix_ms\x18\b \x01(\x04R\x0fexpiresAtUnixMs\"j\n" +
+	"\x12expires_at_unix_ms\x18\b \x01(\x04R\x0fexpiresAtUnixMs\x12'\n" +
+	"\x10began_at_unix_ms\x18\t \x01(\x04R\rbeganAtUnixMs\x12\x14\n" +
+	"\x05cause\x18\n" +
+	" \x01(\tR\x05cause\x12\x1f\n" +
+	"\brevision\x18\v \x01(\rH\x00R\brevision\x88\x01\x01B\v\n" +
+	"\t_revision\"j\n" +
 	"\x10WatchKeysRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\x12\x1c\n" +
@@ -746,6 +812,7 @@ func file_holdfast_v1_queries_proto_init() {
 	}
 	file_holdfast_v1_reservations_proto_init()
 	file_holdfast_v1_queries_proto_msgTypes[0].OneofWrappers = []any{}
+	file_holdfast_v1_queries_proto_msgTypes[2].OneofWrappers = []any{}
 	file_holdfast_v1_queries_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

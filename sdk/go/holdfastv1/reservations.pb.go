@@ -418,6 +418,7 @@ type ReserveRequest struct {
 	Caller        []byte                 `protobuf:"bytes,10,opt,name=caller,proto3" json:"caller,omitempty"`
 	Shared        bool                   `protobuf:"varint,11,opt,name=shared,proto3" json:"shared,omitempty"`
 	Repeatable    bool                   `protobuf:"varint,12,opt,name=repeatable,proto3" json:"repeatable,omitempty"`
+	CorrelationId string                 `protobuf:"bytes,13,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -534,6 +535,13 @@ func (x *ReserveRequest) GetRepeatable() bool {
 		return x.Repeatable
 	}
 	return false
+}
+
+func (x *ReserveRequest) GetCorrelationId() string {
+	if x != nil {
+		return x.CorrelationId
+	}
+	return ""
 }
 
 type ReserveResponse struct {
@@ -1932,6 +1940,7 @@ type ExtendRequest struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Token         string                 `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
 	LeaseMs       uint32                 `protobuf:"varint,4,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	Cause         string                 `protobuf:"bytes,5,opt,name=cause,proto3" json:"cause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1992,6 +2001,13 @@ func (x *ExtendRequest) GetLeaseMs() uint32 {
 		return x.LeaseMs
 	}
 	return 0
+}
+
+func (x *ExtendRequest) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
 }
 
 type ExtendResponse struct {
@@ -2676,6 +2692,11 @@ type Record struct {
 	ExpiresAtUnixMs    uint64                 `protobuf:"varint,12,opt,name=expires_at_unix_ms,json=expiresAtUnixMs,proto3" json:"expires_at_unix_ms,omitempty"`
 	History            []*Event               `protobuf:"bytes,13,rep,name=history,proto3" json:"history,omitempty"`
 	HistoryDropped     uint64                 `protobuf:"varint,14,opt,name=history_dropped,json=historyDropped,proto3" json:"history_dropped,omitempty"`
+	BeganAtUnixMs      uint64                 `protobuf:"varint,15,opt,name=began_at_unix_ms,json=beganAtUnixMs,proto3" json:"began_at_unix_ms,omitempty"`
+	Cause              string                 `protobuf:"bytes,16,opt,name=cause,proto3" json:"cause,omitempty"`
+	Path               string                 `protobuf:"bytes,17,opt,name=path,proto3" json:"path,omitempty"`
+	CorrelationId      string                 `protobuf:"bytes,18,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
+	Revision           *uint32                `protobuf:"varint,19,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -2804,6 +2825,41 @@ func (x *Record) GetHistory() []*Event {
 func (x *Record) GetHistoryDropped() uint64 {
 	if x != nil {
 		return x.HistoryDropped
+	}
+	return 0
+}
+
+func (x *Record) GetBeganAtUnixMs() uint64 {
+	if x != nil {
+		return x.BeganAtUnixMs
+	}
+	return 0
+}
+
+func (x *Record) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Record) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *Record) GetCorrelationId() string {
+	if x != nil {
+		return x.CorrelationId
+	}
+	return ""
+}
+
+func (x *Record) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
 	}
 	return 0
 }
@@ -3190,6 +3246,7 @@ type ResolveRequest struct {
 	Verdict       isResolveRequest_Verdict `protobuf_oneof:"verdict"`
 	Actor         string                   `protobuf:"bytes,6,opt,name=actor,proto3" json:"actor,omitempty"`
 	Reason        string                   `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	Corrects      *uint32                  `protobuf:"varint,8,opt,name=corrects,proto3,oneof" json:"corrects,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3282,6 +3339,13 @@ func (x *ResolveRequest) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *ResolveRequest) GetCorrects() uint32 {
+	if x != nil && x.Corrects != nil {
+		return *x.Corrects
+	}
+	return 0
 }
 
 type isResolveRequest_Verdict interface {
@@ -4359,7 +4423,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12-\n" +
 	"\aheaders\x18\x03 \x03(\v2\x13.holdfast.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\fR\x04body\x12\x18\n" +
-	"\apartial\x18\x05 \x01(\bR\apartial\"\x98\x03\n" +
+	"\apartial\x18\x05 \x01(\bR\apartial\"\xbf\x03\n" +
 	"\x0eReserveRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
@@ -4375,7 +4439,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06shared\x18\v \x01(\bR\x06shared\x12\x1e\n" +
 	"\n" +
 	"repeatable\x18\f \x01(\bR\n" +
-	"repeatableB\v\n" +
+	"repeatable\x12%\n" +
+	"\x0ecorrelation_id\x18\r \x01(\tR\rcorrelationIdB\v\n" +
 	"\t_lease_msB\n" +
 	"\n" +
 	"\b_wait_msB\a\n" +
@@ -4482,12 +4547,13 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epochB\t\n" +
 	"\aoutcome\"\n" +
 	"\n" +
-	"\bReleased\"j\n" +
+	"\bReleased\"\x80\x01\n" +
 	"\rExtendRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\tR\x05token\x12\x19\n" +
-	"\blease_ms\x18\x04 \x01(\rR\aleaseMs\"\xb6\x01\n" +
+	"\blease_ms\x18\x04 \x01(\rR\aleaseMs\x12\x14\n" +
+	"\x05cause\x18\x05 \x01(\tR\x05cause\"\xb6\x01\n" +
 	"\x0eExtendResponse\x123\n" +
 	"\bextended\x18\x01 \x01(\v2\x15.holdfast.v1.ExtendedH\x00R\bextended\x12:\n" +
 	"\vstale_token\x18\x02 \x01(\v2\x17.holdfast.v1.StaleTokenH\x00R\n" +
@@ -4528,7 +4594,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06Unused\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x18\n" +
 	"\ahealthy\x18\x02 \x01(\bR\ahealthy\x12\x1a\n" +
-	"\breleased\x18\x03 \x01(\bR\breleased\"\xd6\x04\n" +
+	"\breleased\x18\x03 \x01(\bR\breleased\"\xfe\x05\n" +
 	"\x06Record\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12/\n" +
@@ -4546,7 +4612,13 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x14completed_at_unix_ms\x18\v \x01(\x04R\x11completedAtUnixMs\x12+\n" +
 	"\x12expires_at_unix_ms\x18\f \x01(\x04R\x0fexpiresAtUnixMs\x12,\n" +
 	"\ahistory\x18\r \x03(\v2\x12.holdfast.v1.EventR\ahistory\x12'\n" +
-	"\x0fhistory_dropped\x18\x0e \x01(\x04R\x0ehistoryDropped\"\x86\x01\n" +
+	"\x0fhistory_dropped\x18\x0e \x01(\x04R\x0ehistoryDropped\x12'\n" +
+	"\x10began_at_unix_ms\x18\x0f \x01(\x04R\rbeganAtUnixMs\x12\x14\n" +
+	"\x05cause\x18\x10 \x01(\tR\x05cause\x12\x12\n" +
+	"\x04path\x18\x11 \x01(\tR\x04path\x12%\n" +
+	"\x0ecorrelation_id\x18\x12 \x01(\tR\rcorrelationId\x12\x1f\n" +
+	"\brevision\x18\x13 \x01(\rH\x00R\brevision\x88\x01\x01B\v\n" +
+	"\t_revision\"\x86\x01\n" +
 	"\x05Event\x12\x1c\n" +
 	"\n" +
 	"at_unix_ms\x18\x01 \x01(\x04R\batUnixMs\x12\x12\n" +
@@ -4573,7 +4645,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x13fingerprint_version\x18\x03 \x01(\rR\x12fingerprintVersion\x12 \n" +
 	"\vfingerprint\x18\x04 \x01(\fR\vfingerprint\";\n" +
 	"\fNotClaimable\x12+\n" +
-	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\"\x9c\x02\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\"\xca\x02\n" +
 	"\x0eResolveRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x123\n" +
@@ -4581,8 +4653,10 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\bexecuted\x18\x04 \x01(\v2\x15.holdfast.v1.EnvelopeH\x00R\bexecuted\x12=\n" +
 	"\fnot_executed\x18\x05 \x01(\v2\x18.holdfast.v1.NotExecutedH\x00R\vnotExecuted\x12\x14\n" +
 	"\x05actor\x18\x06 \x01(\tR\x05actor\x12\x16\n" +
-	"\x06reason\x18\a \x01(\tR\x06reasonB\t\n" +
-	"\averdict\"\r\n" +
+	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1f\n" +
+	"\bcorrects\x18\b \x01(\rH\x01R\bcorrects\x88\x01\x01B\t\n" +
+	"\averdictB\v\n" +
+	"\t_corrects\"\r\n" +
 	"\vNotExecuted\"\xb7\x01\n" +
 	"\x0fResolveResponse\x123\n" +
 	"\bresolved\x18\x01 \x01(\v2\x15.holdfast.v1.ResolvedH\x00R\bresolved\x12:\n" +
@@ -4925,6 +4999,7 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*PeekResponse_Unused)(nil),
 		(*PeekResponse_OtherCaller)(nil),
 	}
+	file_holdfast_v1_reservations_proto_msgTypes[37].OneofWrappers = []any{}
 	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{}
 	file_holdfast_v1_reservations_proto_msgTypes[40].OneofWrappers = []any{
 		(*ClaimResponse_Claimed)(nil),

@@ -116,8 +116,8 @@ func TestMoreCallersThanASessionCarriesExecuteEachKeyOnce(t *testing.T) {
 	check.Equal(t, len(maps.Collect(client.Keys(t.Context(), "", pb.KeyState_KEY_STATE_COMPLETED))), 250)
 }
 
-func TestTheOldFilterForKeysInProgressWarnsOnce(t *testing.T) {
-	client, log := logging(t)
+func TestTheOldFilterForKeysInProgressIsRefused(t *testing.T) {
+	client := store.Client(t)
 	names := func(list iter.Seq2[*pb.KeySummary, error]) (listed []string) {
 		for key, err := range list {
 			check.OK(t, err)
@@ -129,11 +129,8 @@ func TestTheOldFilterForKeysInProgressWarnsOnce(t *testing.T) {
 	check.Must(client.Do(t.Context(), job("running"), func(ctx context.Context, _ *holdfast.Execution) (holdfast.Response, error) {
 		check.Equal(t, names(client.KeysInProgress(ctx, "")), []string{"running"})
 		check.Equal(t, names(client.Keys(ctx, "", pb.KeyState_KEY_STATE_COMPLETED)), []string{"completed"})
-		check.Equal(t, log.count("KEY_STATE_OUTCOME_UNKNOWN"), 0)
-		for range 2 {
-			check.Equal(t, names(client.Keys(ctx, "", pb.KeyState_KEY_STATE_HELD)), []string{"running"})
-			check.Equal(t, log.count("KEY_STATE_OUTCOME_UNKNOWN"), 1)
-		}
+		failure := maps.Collect(client.Keys(ctx, "", pb.KeyState_KEY_STATE_HELD))[nil]
+		check.Equal(t, failure != nil && strings.Contains(failure.Error(), "in_progress"), true)
 		return holdfast.JSON(201, 1)
 	}))
 }

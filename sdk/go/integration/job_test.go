@@ -2,7 +2,9 @@ package integration
 
 import (
 	"context"
+	"fmt"
 	"math/big"
+	"net"
 	"strings"
 	"sync"
 	"testing"
@@ -46,6 +48,15 @@ func TestRequestsThatDifferInWhatJSONLosesAreAMismatch(t *testing.T) {
 		})
 	}
 	check.Equal(t, logs.count("WARN"), 0)
+}
+
+func TestAJobThatFailsReportsTheTypeOfItsError(t *testing.T) {
+	client, logs := logging(t)
+	client.Do(t.Context(), job("order-7"), func(context.Context, *holdfast.Execution) (holdfast.Response, error) {
+		return holdfast.Response{}, fmt.Errorf("mail: %w", &net.AddrError{Addr: "ada@example.com"})
+	})
+	check.Equal(t, check.Must(client.Lookup(t.Context(), "", "order-7")).Cause, "exception net.AddrError")
+	check.Equal(t, []int{logs.count("WARN"), logs.count(`key=order-7 cause="exception net.AddrError"`)}, []int{1, 1})
 }
 
 // 0.3.0 treats money like an empty struct.

@@ -157,3 +157,10 @@ func TestAConsumedChunkedBodyIsLogged(t *testing.T) {
 	check.Equal(t, send(r), "200 executed")
 	check.Equal(t, logs.count("of unknown length is empty"), 1)
 }
+
+func TestACorrelationIDMayHaveAnyBytes(t *testing.T) {
+	address := serve(t, protection(store.Client(t), holdfast.Options{}).Handler(holdfast.Response{Status: 201}))
+	r := request(t.Context(), address, "k")
+	r.Header.Set("X-Request-Id", "\xff"+strings.Repeat("ä", 100))
+	check.Equal(t, send(r), "201 executed")
+}

@@ -80,7 +80,7 @@ func TestTheResponseToABrokenBody(t *testing.T) {
 		"does not release by status":    {handler: importer(429), first: "429 released", retry: flagged},
 		"does not release by OnFailure": {holdfast.Options{OnFailure: holdfast.Release}, "", importer(400), "400 released", flagged},
 		"is not stored for Stripe":      {holdfast.Options{Profile: holdfast.ProfileStripe}, "", importer(500), "500 released", flagged},
-		"lapses under hold":             {holdfast.Options{Wait: -1}, "/held", importer(400), "400 unknown", "409 in-progress"},
+		"lapses under hold":             {holdfast.Options{Wait: -1}, "/held", importer(400), "400 unknown", "409 outcome-unknown"},
 		"is held in spite of OnFailure": {holdfast.Options{OnFailure: holdfast.Release}, "/held", importer(400), "400 unknown", "409 outcome-unknown"},
 		"is stored if the handler says so": {handler: func(w http.ResponseWriter, r *http.Request) {
 			holdfast.FromContext(r.Context()).SetDisposition(holdfast.Store)
