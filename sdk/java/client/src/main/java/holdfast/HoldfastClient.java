@@ -21,7 +21,6 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
@@ -42,7 +41,6 @@ public final class HoldfastClient implements AutoCloseable {
     private final Store store;
     private final String tenant;
     private final Duration deadline;
-    private final AtomicBoolean hasWarnedOfFilter = new AtomicBoolean();
 
     /** The work that is executed once. */
     @FunctionalInterface
@@ -88,8 +86,8 @@ public final class HoldfastClient implements AutoCloseable {
      * Lists the keys of a state and an endpoint; null selects all. Each iteration requests the pages as it reaches
      * them, and may throw a {@link StoreException}.
      *
-     * <p>Keys that a policy holds have the state {@code OUTCOME_UNKNOWN}. {@code HELD} lists other keys than its name
-     * says, so it logs a warning once: use {@link #listKeysInProgress(String)}.
+     * <p>Keys that a policy holds have the state {@code OUTCOME_UNKNOWN}. {@code HELD} throws an
+     * {@link IllegalArgumentException}: for the keys in progress, use {@link #listKeysInProgress(String)}.
      */
     public Iterable<KeySummary> listKeys(KeyRecord.State state, String endpoint) {
         return listKeys(tenant, state, endpoint);
@@ -98,9 +96,10 @@ public final class HoldfastClient implements AutoCloseable {
     /** Lists the keys of another tenant. */
     public Iterable<KeySummary> listKeys(String tenant, KeyRecord.State state, String endpoint) {
         requireNonNull(tenant, "tenant");
-        if (state == KeyRecord.State.HELD && !hasWarnedOfFilter.getAndSet(true)) {
-            Warnings.warn("the state HELD lists the keys in progress: call listKeysInProgress, or pass OUTCOME_UNKNOWN "
-                    + "for keys that are held for an operator");
+        if (state == KeyRecord.State.HELD) {
+            throw new IllegalArgumentException(
+                    "the filter HELD is gone: call listKeysInProgress for the keys that are "
+                            + "in_progress, or pass OUTCOME_UNKNOWN for those that are held for an operator, as outcome_unknown");
         }
         String filter = state == null ? null : state.name().toLowerCase(Locale.ROOT);
         return () -> new KeyPages(store.caller(), tenant, filter, endpoint);
@@ -218,7 +217,7 @@ public final class HoldfastClient implements AutoCloseable {
                     || execution.state().isSpent(e)) {
                 ThreadContext.ownOrSubmitter().ifPresent(outer -> outer.state().markSpent(e));
             }
-            leaveUnrecorded(execution);
+            leaveUnrecorded(execution, Grant.causeOf(e));
             throw e;
         } finally {
             ThreadContext.ownOrSubmitter().ifPresent(outer -> outer.state().noteReceivedBy(execution.state()));
@@ -233,7 +232,8 @@ public final class HoldfastClient implements AutoCloseable {
 
     private Result settle(Execution execution, Envelope envelope) {
         if (execution.disposition().orElse(Disposition.STORED) != Disposition.STORED) {
-            return new Result(envelope, leaveUnrecorded(execution));
+            String cause = envelope.status() < 400 ? null : "status " + envelope.status();
+            return new Result(envelope, leaveUnrecorded(execution, cause));
         }
         CompletableFuture<Boolean> commit = execution.state().commit().orElse(null);
         if (commit == null) {
@@ -245,7 +245,7 @@ public final class HoldfastClient implements AutoCloseable {
             } else {
                 Warnings.warnWithStack(
                         "a result is not stored, because the transaction of its caller has not committed");
-                execution.grant().lapseNow(false, Deadline.in(deadline));
+                execution.grant().lapseNow(false, "exception rollback", Deadline.in(deadline));
             }
         });
         return new Result(envelope, Result.Status.EXECUTED);
@@ -260,16 +260,16 @@ public final class HoldfastClient implements AutoCloseable {
                         envelope, report.expiresAt() == null ? Result.Status.UNRECORDED : Result.Status.EXECUTED));
     }
 
-    private Result.Status leaveUnrecorded(Execution execution) {
+    private Result.Status leaveUnrecorded(Execution execution, String cause) {
         if (execution.disposition().orElse(null) == Disposition.RELEASED
                 && execution.grant().release(null)) {
             return Result.Status.RELEASED;
         }
         if (execution.state().expectsRetry() && execution.disposition().orElse(null) != Disposition.LAPSES) {
-            execution.grant().lapseNow(false, Deadline.in(deadline));
+            execution.grant().lapseNow(false, cause, Deadline.in(deadline));
         } else {
             // The lease paces the redeliveries of work that keeps failing.
-            execution.grant().lapse();
+            execution.grant().lapse(cause, Deadline.in(deadline));
         }
         return Result.Status.UNKNOWN;
     }

@@ -78,33 +78,27 @@ class RecoveryTest {
     }
 
     @Test
-    void theOldFilterForKeysInProgressWarnsOnce() {
+    void theOldFilterForKeysInProgressIsRefused() {
         client.run(CHARGE.withKey("completed"), execution -> PAID);
         client.run(CHARGE, execution -> {
             assertHasOnly(client.listKeysInProgress(CHARGES), KEY);
             assertHasOnly(client.listKeys(COMPLETED, CHARGES), "completed");
-            assertThat(logged.text()).isEmpty();
-            assertHasOnly(client.listKeys(KeyRecord.State.HELD, CHARGES), KEY);
-            logged.allowRepeats();
-            assertHasOnly(client.listKeys(KeyRecord.State.HELD, null), KEY);
             return PAID;
         });
-        assertThat(logged.text()).containsOnlyOnce("OUTCOME_UNKNOWN");
+        assertThatThrownBy(() -> client.listKeys(KeyRecord.State.HELD, CHARGES))
+                .hasMessageContainingAll("in_progress", "outcome_unknown");
     }
 
     @Test
-    void anOlderNodeIsAskedForKeysInProgressByTheirOldName() throws Exception {
-        ScriptedServer.Script script = request ->
-                request.target().endsWith("state=in_progress") ? Envelope.json(400, """
-                        {"code":"input-invalid","detail":"unknown variant","definite":true,"retryable":false}""") : request.forward(store);
-        try (var node = new ScriptedServer(script);
-                var worker = HoldfastClient.builder(node.url()).build()) {
-            client.run(CHARGE.withKey("completed"), execution -> PAID);
-            client.run(CHARGE, execution -> {
-                assertHasOnly(worker.listKeysInProgress(tenant, null), KEY);
-                return PAID;
-            });
-        }
+    void aJobThatThrowsReportsTheTypeOfItsException() throws Exception {
+        assertThatThrownBy(() -> client.run(CHARGE, execution -> {
+                    throw new IllegalStateException("ada@example.com");
+                }))
+                .isInstanceOf(IllegalStateException.class);
+        Envelope found =
+                new ScriptedServer.Received("/v1/keys/" + tenant + "/" + KEY, 1, null, new byte[0]).forward(store);
+        assertThat(new String(found.body(), UTF_8)).contains("\"cause\":\"exception IllegalStateException\"");
+        assertThat(logged.text()).containsOnlyOnce("key=order-7 cause=exception IllegalStateException");
     }
 
     @Test

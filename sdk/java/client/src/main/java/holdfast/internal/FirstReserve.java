@@ -22,10 +22,12 @@ public final class FirstReserve {
     /** {@code reserved} is null unless the key is completed, in which case it has the outcome. */
     public record Decision(Passage passage, Store.Reserved reserved) {}
 
-    public FirstReserve(Store store, Reservation reservation, String product, boolean failsOpen) {
+    /** The correlation id may be null. */
+    public FirstReserve(Store store, Reservation reservation, String product, String correlationId, boolean failsOpen) {
         this.store = store;
         this.reservation = reservation;
         call = store.reserveCall(reservation, product).ofNewRequest();
+        call.body().putAll(Json.object("correlation_id", correlationId));
         failing = failsOpen ? new FailingCall(store.caller()) : null;
     }
 

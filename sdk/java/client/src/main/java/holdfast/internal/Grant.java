@@ -11,6 +11,7 @@ import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReentrantLock;
 
@@ -23,6 +24,8 @@ public final class Grant {
     private static final int MAX_LAPSED_FAILURES = 32;
 
     private static final Duration MIN_PAUSE = Duration.ofMillis(5);
+    private static final String NO_OUTCOME =
+            "an attempt has no outcome, so its key will be held unless a response follows";
     private static final String LATE_COPY =
             "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag";
 
@@ -39,8 +42,10 @@ public final class Grant {
     private final Duration workLimit;
     private final Deadline startBy;
     private final long startByUnixMs;
-    /** Is held during an extension, which would replace the lease that is set next. */
+    /** Is locked during an extension, which would replace the lease that is set next. */
     private final Lock extending = new ReentrantLock();
+
+    private final AtomicBoolean hasWarned = new AtomicBoolean();
 
     private volatile Deadline finishBy;
     private volatile Deadline renewUntil;
@@ -169,23 +174,38 @@ public final class Grant {
         }
     }
 
+    /** Like {@link #lapse()}, and tells an operator why there is no outcome, unless the cause is null. */
+    public void lapse(String cause, Deadline limit) {
+        lapse();
+        if (cause != null) {
+            setLastLease(null, cause, limit);
+        }
+    }
+
+    /** The cause of an attempt that has thrown. It omits the message, which may have personal data. */
+    public static String causeOf(Throwable error) {
+        String name = error.getClass().getSimpleName();
+        return "exception " + (name.isEmpty() ? error.getClass().getName() : name);
+    }
+
     /**
      * Ends the lease, so that a retry is flagged or held without a wait. Returns whether the store has confirmed that.
      *
      * @param regrants whether the policy is known to grant a lapsed key again
+     * @param cause why there is no outcome, or null
      */
-    public boolean lapseNow(boolean regrants, Deadline limit) {
+    public boolean lapseNow(boolean regrants, String cause, Deadline limit) {
         if (regrants && facts.isPossibleDuplicate() && facts.attempt() > MAX_LAPSED_FAILURES) {
             return release(limit);
         }
         lapse();
-        return setLastLease(Bounds.LEASE.min, limit);
+        return setLastLease(Bounds.LEASE.min, cause, limit);
     }
 
     void outliveProcess(Deadline limit) {
         Duration rest = renewUntil.orEarlier(Deadline.in(Bounds.LEASE.max)).remaining();
         if (ended.complete(null) && rest.compareTo(lease) > 0 && !limit.hasPassed()) {
-            setLastLease(rest, limit);
+            setLastLease(rest, null, limit);
         }
     }
 
@@ -207,11 +227,13 @@ public final class Grant {
     private void renew() {
         extending.lock();
         try {
-            if (!ended.isDone() && !renewUntil.hasPassed() && extend(lease, null)) {
+            if (!ended.isDone() && !renewUntil.hasPassed() && extend(lease, null, null)) {
                 scheduleRenewal();
             } else if (!isFinished) {
                 // The work continues, since it cannot be aborted safely, and its outcome is still reported.
-                ended.complete(null);
+                if (ended.complete(null) && renewUntil.hasPassed()) {
+                    setLastLease(null, "timeout", finishBy);
+                }
             }
         } catch (StoreException e) {
             renewAfter((finishBy.hasPassed() ? lease : remaining())
@@ -221,7 +243,13 @@ public final class Grant {
         }
     }
 
-    private boolean setLastLease(Duration length, Deadline limit) {
+    /** A length that is null leaves the end of the lease where it is. */
+    private boolean setLastLease(Duration length, String cause, Deadline limit) {
+        if (cause != null && facts.holds() && !hasWarned.getAndSet(true)) {
+            Tasks.LOG.log(
+                    Level.WARNING,
+                    NO_OUTCOME + ": tenant=%s key=%s cause=%s".formatted(facts.tenant(), facts.key(), cause));
+        }
         try {
             if (!extending.tryLock(limit.remaining().toNanos(), NANOSECONDS)) {
                 return false;
@@ -231,7 +259,12 @@ public final class Grant {
             return false;
         }
         try {
-            return extend(length, limit);
+            if (length != null) {
+                return extend(length, cause, limit);
+            }
+            Duration left = remaining();
+            return !left.isZero()
+                    && extend(left.compareTo(Bounds.LEASE.min) < 0 ? Bounds.LEASE.min : left, cause, limit);
         } catch (StoreException e) {
             return false;
         } finally {
@@ -239,12 +272,13 @@ public final class Grant {
         }
     }
 
-    private boolean extend(Duration length, Deadline limit) {
-        return store.caller().call(call("extend", "lease_ms", length).until(limit), answer -> {
-            boolean isCurrent = Wire.isCurrent(answer);
-            finishBy = answer.sentAt()
-                    .plus(isCurrent ? answer.json().get("lease_ms").duration() : Duration.ZERO);
-            return isCurrent;
-        });
+    private boolean extend(Duration length, String cause, Deadline limit) {
+        return store.caller()
+                .call(call("extend", "lease_ms", length, "cause", cause).until(limit), answer -> {
+                    boolean isCurrent = Wire.isCurrent(answer);
+                    finishBy = answer.sentAt()
+                            .plus(isCurrent ? answer.json().get("lease_ms").duration() : Duration.ZERO);
+                    return isCurrent;
+                });
     }
 }

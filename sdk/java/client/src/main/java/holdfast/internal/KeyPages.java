@@ -1,7 +1,6 @@
 package holdfast.internal;
 
 import holdfast.KeySummary;
-import holdfast.StoreException;
 import java.util.Collections;
 import java.util.Iterator;
 import java.util.List;
@@ -49,19 +48,7 @@ public final class KeyPages implements Iterator<KeySummary> {
     }
 
     private Page nextPage() {
-        try {
-            return request(state);
-        } catch (StoreException e) {
-            if (!IN_PROGRESS.equals(state) || !e.code().equals("input-invalid")) {
-                throw e;
-            }
-            // Nodes before 0.9.0 know only the old name. Each page may come from another node.
-            return request("held");
-        }
-    }
-
-    private Page request(String filter) {
-        String query = parameter("state", filter)
+        String query = parameter("state", state)
                 + parameter("endpoint", endpoint)
                 + parameter("after", after.isEmpty() ? null : after);
         return caller.call(Call.get("keys", "/" + Call.escape(tenant) + query.replaceFirst("&", "?")), KeyPages::page);

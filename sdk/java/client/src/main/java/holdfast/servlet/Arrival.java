@@ -260,7 +260,7 @@ final class Arrival {
             body.hashWhole();
         }
         var failOpen =
-                new FailOpen(shared.store(), reservation, verdict.source().product(), rules);
+                new FailOpen(shared.store(), reservation, verdict.source().product(), head.correlationId(), rules);
         var redirects = new Redirects(shared.store(), reservation, head, rules);
         Store.Reserved reserved;
         try {

@@ -9,6 +9,7 @@ import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Grant;
+import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletResponse;
 import java.time.Duration;
 import java.util.List;
@@ -23,7 +24,10 @@ final class Attempt {
     private final Redirects redirects;
     private final boolean isPartial;
     private final Deadline workEnd;
-    private volatile boolean isOutlived;
+    /** Why the request has ended while its work may go on, or null. */
+    private volatile String outlivedBy;
+
+    private volatile Throwable thrown;
     private volatile boolean hasFailed;
     private volatile BodyProgress progress = new BodyProgress();
     private volatile Supplier<String> requestSha256 = () -> null;
@@ -57,8 +61,15 @@ final class Attempt {
     }
 
     /** The request has timed out or broken while its work may go on, so no later response says what was executed. */
-    void markOutlived() {
-        isOutlived = true;
+    void markOutlived(String cause) {
+        if (outlivedBy == null) {
+            outlivedBy = cause;
+        }
+    }
+
+    /** The application has thrown, whether or not a framework answers that. */
+    void noteThrown(Throwable error) {
+        thrown = error instanceof ServletException && error.getCause() != null ? error.getCause() : error;
     }
 
     /** The handler has thrown, so the status of the response does not say what was executed. */
@@ -67,7 +78,7 @@ final class Attempt {
     }
 
     Ending ending(Answer answer) {
-        if (isOutlived) {
+        if (outlivedBy != null) {
             return Ending.LAPSES;
         }
         if (hasFailed) {
@@ -78,7 +89,7 @@ final class Attempt {
 
     Ending endingOfException() {
         boolean isStored = rules.storesException()
-                && !isOutlived
+                && outlivedBy == null
                 && !progress.spoils(500)
                 && execution.disposition().isEmpty();
         return isStored && !execution.state().hasReceipt() ? Ending.STORED_FAILURE : Ending.LAPSES;
@@ -128,7 +139,8 @@ final class Attempt {
     /** Ends the execution without a record, and marks the response unless that is null. */
     void giveUp(Ending ending, int status, List<Header> headers, HttpServletResponse response) {
         Deadline limit = Deadline.in(rules.options().recordLimit);
-        boolean isReleased = end(ending, limit);
+        // A response that would be stored is given up only if it has broken off.
+        boolean isReleased = end(ending, cause(status, ending.keepsResponse()), limit);
         verdict.report(isReleased ? "released" : "unknown");
         if (response == null) {
             return;
@@ -140,21 +152,35 @@ final class Attempt {
     }
 
     /** The application has failed without a response. Whatever it stated before, the policy decides. */
-    void die() {
-        execution.grant().lapse();
+    void die(boolean isBrokenOff) {
+        execution.grant().lapse(cause(500, isBrokenOff || thrown == null), Deadline.in(rules.options().recordLimit));
         verdict.report("died");
     }
 
+    /** Why the attempt has no outcome. Null if the application only leaves its completion to another process. */
+    private String cause(int status, boolean isBrokenOff) {
+        if (outlivedBy != null) {
+            return outlivedBy;
+        }
+        if (isBrokenOff || progress.spoils(status)) {
+            return "disconnect";
+        }
+        if (thrown != null && status >= 500) {
+            return Grant.causeOf(thrown);
+        }
+        return status < 400 && execution.disposition().isPresent() ? null : "status " + status;
+    }
+
     /** Returns whether a retry can run at once. */
-    private boolean end(Ending ending, Deadline limit) {
+    private boolean end(Ending ending, String cause, Deadline limit) {
         Grant grant = execution.grant();
         boolean regrants = rules.regrants() && !grant.facts().holds();
         return switch (ending) {
             case RELEASED -> grant.release(limit);
-            case FAILED -> grant.lapseNow(regrants, limit) && regrants;
+            case FAILED -> grant.lapseNow(regrants, cause, limit) && regrants;
             // A response that has broken off is not stored.
             case LAPSES, STORED, STORED_FAILURE, REFUSED -> {
-                grant.lapse();
+                grant.lapse(cause, limit);
                 yield false;
             }
         };

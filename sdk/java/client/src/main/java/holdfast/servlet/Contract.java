@@ -28,6 +28,11 @@ record Contract(
     static final Contract UNKNOWN = new Contract(
             Stage.OPTIONAL, false, OnLapse.DEFAULT, Duration.ofDays(3), null, List.of("*"), 256 << 10, null, "");
 
+    /** Endings of headers that hand out a credential. Whoever may look up keys could act as the caller with one. */
+    private static final List<String> CREDENTIALS = List.of("""
+            access-token api-key auth-token authorization csrf-token id-token jwt refresh-token security-token
+            session-token set-cookie subject-token xsrf-token""".split("\\s"));
+
     /** What follows an attempt without an outcome. */
     enum OnLapse {
         REGRANT,
@@ -50,7 +55,8 @@ record Contract(
     }
 
     boolean storesHeader(String name) {
-        return headers.contains(name) || (headers.contains("*") && !name.equals(Cookies.SET_COOKIE));
+        return headers.contains(name)
+                || (headers.contains("*") && CREDENTIALS.stream().noneMatch(name::endsWith));
     }
 
     static Contract of(Json json) {

@@ -72,6 +72,7 @@ final class Exchange implements AsyncListener {
             chain.doFilter(request, passed);
         } catch (Throwable e) {
             if (recorder != null) {
+                attempt.noteThrown(e);
                 boolean mayContinue = asyncStarts.get() != startsBefore || request.isAsyncStarted();
                 recorder.fail(mayContinue ? null : Thrown.status(e, request));
             }
@@ -88,6 +89,7 @@ final class Exchange implements AsyncListener {
         Throwable caught = recorder == null ? null : Thrown.caughtIn(request);
         if (caught != null) {
             Thrown.receivedStatuses(caught).forEach(attempt.execution().state()::noteReceived);
+            attempt.noteThrown(caught);
             recorder.noteCaught();
         }
         if (asyncStarts.get() != startsBefore) {
@@ -126,13 +128,15 @@ final class Exchange implements AsyncListener {
     @Override
     public void onTimeout(AsyncEvent event) {
         if (attempt != null) {
-            attempt.markOutlived();
+            attempt.markOutlived("timeout");
         }
     }
 
     @Override
     public void onError(AsyncEvent event) {
-        onTimeout(event);
+        if (attempt != null) {
+            attempt.markOutlived("disconnect");
+        }
     }
 
     @Override

@@ -15,11 +15,11 @@ final class FailOpen {
     /** Null until the request has been through the gate. */
     private FirstReserve.Decision decision;
 
-    FailOpen(Store store, Reservation reservation, String product, Rules rules) {
+    FailOpen(Store store, Reservation reservation, String product, String correlationId, Rules rules) {
         this.store = store;
         this.reservation = reservation;
         isAllowed = rules.failsOpen();
-        first = new FirstReserve(store, reservation, product, isAllowed);
+        first = new FirstReserve(store, reservation, product, correlationId, isAllowed);
     }
 
     /** If the call fails, a node may still have the outcome. Otherwise this throws its {@link StoreException}. */

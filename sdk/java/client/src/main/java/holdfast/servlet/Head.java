@@ -16,6 +16,11 @@ import java.util.regex.Pattern;
 record Head(String method, String target, List<Header> headers) {
     static final Set<String> SAFE_METHODS = Set.of("GET", "HEAD", "OPTIONS", "TRACE");
 
+    private static final List<String> ID_HEADERS =
+            List.of("correlation-id", "x-correlation-id", "x-request-id", "traceparent");
+    /** The store keeps no more of a correlation id. */
+    private static final int MAX_ID_LENGTH = 128;
+
     private static final Pattern PRINTABLE = Pattern.compile("[ -~]{0,256}");
     private static final Pattern PRODUCT = Pattern.compile("[\\t ]*+([!-~]{0,64}+)[\\t -~]*+");
 
@@ -54,6 +59,21 @@ record Head(String method, String target, List<Header> headers) {
     String single(String name) {
         List<String> lines = values(name);
         return lines.size() == 1 ? lines.get(0) : "";
+    }
+
+    /** The id under which the service probably logs the request, or null. */
+    String correlationId() {
+        for (String name : ID_HEADERS) {
+            String id = Header.first(headers, name).orElse("");
+            if (name.equals("traceparent")) {
+                String[] fields = id.split("-", 3);
+                id = fields.length > 1 ? fields[1] : "";
+            }
+            if (!id.isEmpty()) {
+                return id.substring(0, Math.min(id.length(), MAX_ID_LENGTH));
+            }
+        }
+        return null;
     }
 
     /** The first product of {@code User-Agent}, such as {@code acme-pay/2.3.1}, or an empty text. */

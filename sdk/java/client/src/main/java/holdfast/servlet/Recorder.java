@@ -221,8 +221,9 @@ final class Recorder {
             if (state == State.RELAYING && isAbandonedDownload()) {
                 endRelay(false);
             } else if (state == State.BUFFERING || state == State.RELAYING) {
+                boolean isBrokenOff = state == State.RELAYING;
                 enter(State.ENDED);
-                attempt.die();
+                attempt.die(isBrokenOff);
             }
         });
     }
