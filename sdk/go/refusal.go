@@ -180,7 +180,7 @@ func errorOfOutcome(response *pb.ReserveResponse) error {
 	case *pb.ReserveResponse_OtherCaller:
 		return otherCaller()
 	case *pb.ReserveResponse_InProgress:
-		return refuse(CodeInProgress, "the same request is being executed: retry with the same key to get its response").
+		return refuse(CodeInProgress, "the same request has begun, and its outcome is not known yet: keep the key, and retry with it").
 			after(duration(outcome.InProgress.GetRetryAfterMs()))
 	case *pb.ReserveResponse_OutcomeUnknown:
 		return refuse(CodeOutcomeUnknown, "attempt %d may have been executed, and its outcome is unknown: this is not "+

@@ -208,7 +208,7 @@ function detailOf(refusal: Refusal): string {
     case "request-not-comparable":
       return "this request cannot be compared with the first one of its key, so it may be another request. It was not executed: send it the same way as the first one";
     case "in-progress":
-      return "the same request is being executed: retry with the same key to get its response";
+      return "the same request has begun, and its outcome is not known yet: keep the key, and retry with it";
     case "outcome-unknown":
       return `attempt ${refusal.attempt} may have been executed, and its outcome is unknown: this is not a failure. Keep the key, and check for the effect, or wait until the outcome is resolved`;
     case "in-doubt":

@@ -193,7 +193,7 @@ def of_outcome(outcome: model.NotGranted) -> Refusal:
         case model.Mismatch():
             return Refusal("key-reused", "the key was used for another request: use a new key for a new operation")
         case model.InProgress(retry_after):
-            detail = "the same request is being executed: retry with the same key to get its response"
+            detail = "the same request has begun, and its outcome is not known yet: keep the key, and retry with it"
             return Refusal("in-progress", detail, retry_after)
         case model.OutcomeUnknown(attempt):
             detail = (

@@ -165,7 +165,7 @@ final class Refusal extends Exception {
             return new Refusal(
                     Problem.IN_PROGRESS,
                     running.retryAfter(),
-                    "the same request is being executed: retry with the same key to get its response");
+                    "the same request has begun, and its outcome is not known yet: keep the key, and retry with it");
         }
         if (outcome instanceof Outcome.Unknown unknown) {
             return new Refusal(
