@@ -59,7 +59,7 @@ class Shop:
 
         with ThreadPoolExecutor(32) as pool:
             list(pool.map(shorten, waiting))
-        wait_until("expired leases", lambda: not waiting & self.states("held").keys())
+        wait_until("expired leases", lambda: not waiting & self.states("in_progress").keys())
 
     def states(self, only: str = "") -> dict[str, str]:
         """The state of every key, or of those in one state."""

@@ -93,7 +93,7 @@ def test_lines_that_no_longer_hold_are_skipped_and_named(shop: Shop) -> None:
         shop.node.post("/v1/claim", {"tenant": "shop", "key": key, "worker": "w", "lease_ms": 500})
     shop.node.run("ctl", "key", "resolve", "shop", "settled", "--executed-status", "201", *SIGNED)
     shop.complete("retried")
-    wait_until("expired leases", lambda: not shop.states("held"))
+    wait_until("expired leases", lambda: not shop.states("in_progress"))
     before = shop.states()
 
     counts, skipped = shop.apply("--confirm-releases", "2")
@@ -179,7 +179,7 @@ def test_killed_while_it_applies_and_run_again_it_ends_the_same(shop: Shop, proc
     assert len(shop.reconcile(*MARGIN)) == 90
     apply = ["reconcile", "--address", shop.node.address, "--apply", shop.plan, *SIGNED, "--confirm-releases", "30"]
     applying = processes.start("apply", [shop.node.program, *apply])
-    wait_until("a seal in progress", lambda: shop.states("held"))
+    wait_until("a seal in progress", lambda: shop.states("in_progress"))
     applying.kill()
 
     counts, _ = shop.apply("--confirm-releases", "30")
@@ -191,13 +191,15 @@ def test_killed_while_it_applies_and_run_again_it_ends_the_same(shop: Shop, proc
     )
 
 
-def test_a_run_changes_at_most_a_thousand_keys(shop: Shop) -> None:
+def test_one_run_applies_more_lines_than_its_report_names(shop: Shop) -> None:
     keys = [f"order-{at}" for at in range(1_010)]
     shop.abandon(keys)
     shop.write_effects((key, f"ch_{key}") for key in keys)
     shop.reconcile()
-    assert shop.apply()[0] == {"changed": 1_000, "waiting": 10}
-    assert shop.apply()[0] == {"changed": 10, "already_done": 1_000}
+    assert shop.apply()[0] == {"changed": 1_010}
+    assert shop.states("completed").keys() == {"declined", *keys}
+    assert len(shop.resolutions()) == 1_010
+    assert shop.apply()[0] == {"already_done": 1_010}
 
 
 @pytest.mark.soak
