@@ -236,14 +236,14 @@ class Case:
         reserve = {**key, "endpoint": endpoint, **compared}
         grant = await self._bench.store.call("reserve", reserve)
         require_match({"outcome": "granted"}, grant, "the driver's own reserve")
-        held = {**key, "token": grant["token"]}
+        granted = {**key, "token": grant["token"]}
         if checkpoint := written.get("checkpoint"):
             data = base64.b64encode(json.dumps(checkpoint["data"]).encode()).decode()
             stored = {"name": checkpoint["name"], "data_base64": data}
-            await self._bench.store.call("checkpoint", {**held, "checkpoint": stored})
+            await self._bench.store.call("checkpoint", {**granted, "checkpoint": stored})
         if written.get("then"):
             envelope = {"envelope": written["envelope"]} if "envelope" in written else {}
-            await self._bench.store.call(written["then"], held | envelope)
+            await self._bench.store.call(written["then"], granted | envelope)
 
     async def _until(self, holds: Callable[[], object], failure: str) -> None:
         async def polled() -> object:

@@ -126,6 +126,7 @@ def _stores_failures(does: str, status: int) -> Bug:
         if name != "extend" or body["lease_ms"] > _SHORTEST_LEASE_MS:
             return None
         del body["lease_ms"]
+        body.pop("cause", None)
         body["envelope"] = {"status": status, "headers": [], "body_base64": ""}
         return "complete", None
 
@@ -161,6 +162,13 @@ def _as_unused(does: str, outcomes: tuple[str, ...]) -> Bug:
     """The server takes these outcomes of Peek for the leader's word that the key is unused."""
     unused = {"outcome": "unused", "confirmed": True, "healthy": True, "released": False}
     return _reply(does, "peek", lambda reply: reply.get("outcome") in outcomes and reply.update(unused))
+
+
+def _as_recorded_stream(reply: Object) -> None:
+    if reply.get("outcome") in ("in_progress", "outcome_unknown"):
+        envelope = {"status": 201, "headers": [["holdfast-replay-unavailable", "streaming"]], "body_base64": ""}
+        reply.update(outcome="replay", envelope=envelope, fencing=_GRANT["fencing"])
+        reply.update(completed_at_unix_ms=1, expires_at_unix_ms=4_000_000_000_000)
 
 
 def _id_with_host(request: Request) -> None:
@@ -286,6 +294,7 @@ BUGS: dict[str, Bug] = {
     "chosen-statuses": _reply("ignores the policy's statuses", "contract", lambda reply: reply.pop("statuses", None)),
     "stored-headers": _stored("stores only well-known headers", _without_header("operation-location")),
     "unstored-headers": _stored("stores traces", lambda stored: stored["headers"].append(["x-request-id", "7"])),
+    "credential-headers": _contract("stores a token", headers=["*", "x-auth-token"]),
     "page-headers": _stored("does not store X-Frame-Options", _without_header("x-frame-options")),
     "cookies": _header("gives the cookies to any caller", "cookie", lambda _: None),
     "shared-cookies": _header("computes another digest of the caller", "cookie", str.upper),
@@ -300,13 +309,7 @@ BUGS: dict[str, Bug] = {
     "response-memory": _mount("does not count responses", "plain"),
     "response-refused": _stored("cuts a response to fit", lambda stored: stored.update(body_base64="")),
     "streams": _forgets("does not record a stream"),
-    "stream-left": _outcome(
-        "records a stream before its end",
-        "in_progress",
-        outcome="replay",
-        expires_at_unix_ms=4_000_000_000_000,
-        envelope={"status": 201, "headers": [["holdfast-replay-unavailable", "streaming"]], "body_base64": ""},
-    ),
+    "stream-left": _reply("records a stream before its end", "reserve", _as_recorded_stream),
     "silent-body": _mount("waits for the end of a silent body", "patient"),
     "silence": _mount("ignores the chosen silence", "plain"),
     "broken-response": Bug("ends a broken body as if it were whole", response=lambda r: vars(r).update(complete=True)),
@@ -389,6 +392,10 @@ BUGS: dict[str, Bug] = {
         "does not keep the lease after an exception", "reserve", lambda call: call.update(lease_ms=300)
     ),
     "endings-of-webhooks": _skipped("waits for the lease after a 4xx", "extend"),
+    "cause-status": _call("sends no correlation id", "reserve", lambda call: call.pop("correlation_id", None)),
+    "cause-exception": _call("sends the message", "extend", lambda call: call.update(cause="exception Error: card 4")),
+    "cause-disconnect": _call("ends the lease with its cause", "extend", lambda call: call.update(lease_ms=50)),
+    "cause-timeout": _call("sends no cause", "extend", lambda call: call.pop("cause", None)),
     "endings-of-jobs": _forgets("releases the key of a job that has returned"),
     "job-repeated": LOSES_THE_DUPLICATE_FLAG,
     "endings-of-messages": _forgets("releases the key of a message that was handled"),

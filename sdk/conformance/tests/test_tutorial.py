@@ -17,8 +17,8 @@ from driver.processes import REPOSITORY, START_LIMIT_S, eventually, output_of, r
 PAGE = REPOSITORY / "docs/guides/tutorial.md"
 FOLD = re.compile(r"<details>\n<summary>(\w+).*?</details>", re.DOTALL)
 LANGUAGES = ["Gateway", "TypeScript", "Python", "Go", "Java", "Rust"]
-#: What a retry gets while the lease of the killed shop lasts.
-IN_PROGRESS = '"code":"in-progress"'
+#: What a retry and the list of held keys show while the lease of the killed shop lasts.
+BEFORE_LAPSE = ('"code":"in-progress"', "there is no such key")
 
 
 def steps_of(text: str) -> list[tuple[str, str]]:
@@ -81,7 +81,7 @@ class Terminal:
 
         async def is_decided() -> bool:
             nonlocal start, status
-            if IN_PROGRESS in printed():
+            if any(text in printed() for text in BEFORE_LAPSE):
                 start = self._screen.stat().st_size
                 status = await self._enter(command)
                 return False
