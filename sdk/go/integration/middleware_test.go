@@ -110,17 +110,17 @@ func TestHowAHandlerEnds(t *testing.T) {
 			w.WriteHeader(201)
 			panic("the commit failed")
 		}, "died", "409 in-progress"},
-		"a body below its length":    {func(w http.ResponseWriter) { w.Header().Set("Content-Length", "9") }, "unknown", "409 in-progress"},
+		"a body below its length":    {func(w http.ResponseWriter) { w.Header().Set("Content-Length", "9") }, "unknown", "409 outcome-unknown"},
 		"a panic without a response": {func(http.ResponseWriter) { panic("bug") }, "executed", "500 replayed handler-failed"},
 		"a panic within a stream": {func(w http.ResponseWriter) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			io.WriteString(w, "data: booking\n\n")
 			panic("nothing is booked")
-		}, "died", "409 in-progress"},
+		}, "died", "409 outcome-unknown"},
 		"a panic within a long body": {func(w http.ResponseWriter) {
 			w.Write(make([]byte, 1<<20))
 			panic("nothing is booked")
-		}, "died", "409 in-progress"},
+		}, "died", "409 outcome-unknown"},
 		"a hijacked connection": {func(w http.ResponseWriter) {
 			conn, _, err := w.(http.Hijacker).Hijack()
 			check.Must(conn, err).Close()

@@ -164,7 +164,9 @@ def test_begin_replaces_a_key_in_doubt_only_if_it_was_never_granted(
 def test_a_lease_is_extended_until_the_work_limit() -> None:
     first = iter([GRANTED, EXTENDED, problem("forbidden")])
     simulation = Simulation(
-        lambda send: next(first, None) or reply({"outcome": "extended", "lease_ms": json.loads(send.body)["lease_ms"]})
+        lambda send: (
+            next(first, None) or reply({"outcome": "extended", "lease_ms": json.loads(send.body or "")["lease_ms"]})
+        )
     )
     state = simulation.started()
     KeepAlive(state, 100)
@@ -173,7 +175,7 @@ def test_a_lease_is_extended_until_the_work_limit() -> None:
         assert state.remaining() > 17
     simulation.advance(30)
     assert state.remaining() == 0
-    assert json.loads(simulation.sends[-1].body)["cause"] == "timeout"
+    assert json.loads(simulation.sends[-1].body or "")["cause"] == "timeout"
 
 
 def test_a_stale_grant_is_not_extended_again() -> None:
