@@ -12,6 +12,7 @@ mod reconciliation;
 mod registration;
 mod runs;
 mod setup;
+mod traces;
 mod traffic;
 
 use std::ops::RangeInclusive;
@@ -28,6 +29,7 @@ pub use self::reconciliation::*;
 pub use self::registration::*;
 pub use self::runs::*;
 pub use self::setup::*;
+pub use self::traces::*;
 pub use self::traffic::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.
@@ -588,13 +590,6 @@ pub const SHUTDOWN_MARGIN_MS: u64 = 30_000;
 pub const DEFAULT_DRAIN_MS: u64 = 10_000;
 /// Free bytes on the data disk below which no new grant is made, by default: completions still need space.
 pub const DEFAULT_MIN_FREE_DISK_BYTES: u64 = 256 * 1024 * 1024;
-
-/// Finished spans that wait for the collector, about 4 MiB. Further ones are dropped.
-pub const MAX_QUEUED_SPANS: usize = 8_192;
-/// Spans in one request to the collector: far below the 4 MiB that collectors accept by default.
-pub const MAX_SPANS_PER_EXPORT: usize = 512;
-/// Spans of one partition that wait until other regions have their change. Further changes get none.
-pub const MAX_REPLICATION_SPANS: usize = 256;
 
 /// Drills and rehearsals whose findings a quarterly report lists. An hourly drill may fail a thousand times.
 pub const MAX_REPORTED_FINDINGS: usize = 100;

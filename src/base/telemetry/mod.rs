@@ -1,5 +1,5 @@
-//! Logs on stderr, [`metrics`] and [`traces`]. Every log message is a constant with fields. Keys, bodies and secrets are
-//! never fields.
+//! Logs on stderr, [`metrics`] and [`traces`]. Every log message is a constant with fields. Bodies and secrets are
+//! never fields, and a key is one only where it will be held.
 
 mod log_targets;
 mod log_throttle;

@@ -89,12 +89,12 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
     };
     let rows = keys.iter().map(|key| {
         let (state, fencing) = (record_format::state_text(key.state), record_format::fencing(key.fencing.as_ref()));
-        let (changed, cause) = (output::rfc3339(key.changed_at_unix_ms), key.cause.clone());
-        [key.key.clone(), state.to_owned(), fencing, changed, key.endpoint.clone(), cause]
+        let (begun, cause) = (output::rfc3339(key.began_at_unix_ms), key.cause.clone());
+        [key.key.clone(), state.to_owned(), fencing, begun, key.endpoint.clone(), cause]
     });
     let mut text = match keys.is_empty() {
         true => "there is no such key\n".to_owned(),
-        false => output::columns(["key", "state", "fencing", "changed", "endpoint", "cause"], rows),
+        false => output::columns(["key", "state", "fencing", "begun", "endpoint", "cause"], rows),
     };
     if !is_complete {
         text.push_str("there may be more: raise --limit\n");

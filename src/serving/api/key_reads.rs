@@ -61,7 +61,8 @@ impl KeyRead {
 impl StoredData for v1::LookupResponse {
     fn read_kind(&self) -> Option<ReadKind> {
         let record = self.record.as_ref()?;
-        (record.envelope.is_some() || record.checkpoint.is_some() || !record.path.is_empty()).then_some(ReadKind::Query)
+        let has_request = !record.path.is_empty() || !record.correlation_id.is_empty();
+        (record.envelope.is_some() || record.checkpoint.is_some() || has_request).then_some(ReadKind::Query)
     }
 }
 

@@ -68,7 +68,11 @@ fn a_verdict_on_a_key_in_doubt_is_corrected_when_its_region_is_back() -> anyhow:
         let seen = look_up(world.api(1)?, &executed).await?;
         ensure!(correct(regions.at(1)?, &executed, &seen, None).await?.is_err(), "its service has reported a response");
         let created = api::Envelope { status: 202, ..api::Envelope::default() };
-        ensure!(correct(regions.at(1)?, &executed, &seen, Some(created)).await?.is_ok());
+        ensure!(seen.revision.is_some(), "{seen:?}");
+        ensure!(correct(regions.at(1)?, &executed, &seen, Some(created.clone())).await?.is_err(), "eu has stored it");
+        regions.move_home(1, "eu", 2).await?;
+        ensure!(correct(regions.at(1)?, &executed, &seen, Some(created)).await? == Ok(api::KeyState::Completed));
+        regions.move_home(1, "eu", 1).await?;
         let seen = look_up(world.api(1)?, &released).await?;
         ensure!(correct(regions.at(2)?, &released, &seen, None).await? == Ok(api::KeyState::Released));
         sleep(REPLICATED).await;

@@ -279,7 +279,8 @@ impl Refusal {
                                     another request. It was not executed: send it the same way as the first one"
                 .to_owned(),
             Self::InProgress { .. } => {
-                "the same request is being executed: retry with the same key to get its response".to_owned()
+                "the same request has begun, and its outcome is not known yet: keep the key, and retry with it"
+                    .to_owned()
             }
             Self::OutcomeUnknown { attempt } => format!(
                 "attempt {attempt} may have been executed, and its outcome is unknown: this is not a failure. Keep the \

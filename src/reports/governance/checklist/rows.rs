@@ -117,11 +117,13 @@ impl Facts<'_> {
         let filter = &self.subject.contract.response_filter;
         // Reports of traffic do not distinguish a response that the policy withholds from one that was too large.
         if unavailable > 0 && !filter.may_withhold() {
-            let evidence =
-                format!("{} got no replay: the response was too large or streamed", amount(unavailable, "request"));
+            let evidence = format!(
+                "{} got no replay: the response was too large, streamed or erased",
+                amount(unavailable, "request")
+            );
             return Judgement::fail(
                 evidence,
-                self.edit("raise response.max_body_bytes, unless the response is streamed"),
+                self.edit("raise response.max_body_bytes, unless the response is streamed or was erased"),
             );
         }
         let stored = Share { part: executed, whole: executed.saturating_add(released) };

@@ -124,7 +124,7 @@ impl Action {
         };
         Ok(match done.await {
             Ok(Done { status, body }) => {
-                let body = html! { (body) p.buttons { a.button href=(link(section, &[])) { "Back" } } };
+                let body = html! { (body) p.buttons { a.button href=(way_back(visit, section)) { "Back" } } };
                 Page { status, body, ..page }
             }
             Err(refusal) => {
@@ -204,10 +204,19 @@ impl Form {
                     label for="confirm" { "This cannot be undone. Type " code { (word) } " to confirm it." }
                     input #confirm name="confirm" required autocomplete="off" autocapitalize="off" spellcheck="false";
                 }
-                p.buttons { button.primary { (self.button) } a.button href=(link(section, &[])) { "Cancel" } }
+                p.buttons { button.primary { (self.button) } a.button href=(way_back(visit, section)) { "Cancel" } }
             }
         }
     }
+}
+
+/// The page of the key that an action is about, or else that of its section.
+fn way_back(visit: &Visit<'_>, section: &str) -> String {
+    let (tenant, key) = (visit.params.get("tenant"), visit.params.get("key"));
+    if tenant.is_empty() || key.is_empty() {
+        return link(section, &[]);
+    }
+    link("keys", &[("tenant", tenant), ("key", key)])
 }
 
 /// One of several choices, none of which is preselected.

@@ -19,7 +19,7 @@ use crate::serving::console::layout::Refusal;
 use crate::serving::console::pages::key_list;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Number, Text};
-use crate::serving::console::widgets::{Level, count, facts, key_link, name, notice, sentence, table, user};
+use crate::serving::console::widgets::{Level, count, facts, key_link, name, notice, sentence, table, time, user};
 
 /// The running or the last run on this node.
 #[derive(Default)]
@@ -28,6 +28,8 @@ pub(in crate::serving::console) struct LastRun(Mutex<Option<Arc<Run>>>);
 struct Run {
     /// The state of the form that has started it.
     seen: String,
+    /// The report stays until the next run, and must not pass for that of a later incident.
+    began_at_unix_ms: u64,
     template: v1::ResolveRequest,
     progress: Mutex<Progress>,
 }
@@ -83,8 +85,8 @@ pub(super) fn run(visit: &Visit<'_>, signer: Signer, keys: Vec<SelectedKey>) -> 
         return Err(invalid("Nothing was done: this node is still resolving other keys. To do shows how far it is."));
     }
     let progress = Mutex::new(Progress { total: keys.len() as u64, ..Progress::default() });
-    let (run, services) =
-        (Arc::new(Run { seen: visit.params.get("seen").to_owned(), template, progress }), console.services.clone());
+    let (seen, services) = (visit.params.get("seen").to_owned(), console.services.clone());
+    let run = Arc::new(Run { seen, began_at_unix_ms: visit.now_unix_ms, template, progress });
     let shared = Arc::clone(&run);
     let work = async move { bulk_verdict::apply(&services, &shared.template, keys, &shared.progress).await };
     console.pages.try_send(work.boxed()).map_err(|_| Refusal::busy())?;
@@ -120,7 +122,7 @@ impl LastRun {
         };
         let rows = progress.examples.iter().map(|(key, why)| [key_link(&request.tenant, key), user(&sentence(why))]);
         html! {
-            (notice(level, html! { (progress.summary()) (end) " The verdict is by " (user(&request.actor)) ": " (user(&request.reason)) }))
+            (notice(level, html! { (time(run.began_at_unix_ms)) ": " (progress.summary()) (end) " The verdict is by " (user(&request.actor)) ": " (user(&request.reason)) }))
             @if progress.left > 0 { (table([Text("Unchanged key"), Text("Why")], rows, "")) }
         }
     }

@@ -15,14 +15,14 @@ use crate::serving::api::error::ApiError;
 use crate::serving::console::layout::Refusal;
 use crate::serving::console::pages::lookup;
 use crate::serving::console::visit::Visit;
-use crate::serving::console::widgets::{facts, name};
+use crate::serving::console::widgets::{facts, name, time};
 
 pub(super) fn form(visit: &Visit<'_>) -> Form {
     let (tenant, key, id) = (visit.params.get("tenant"), visit.params.get("key"), visit.params.get("id"));
     let named = [("Tenant", tenant), ("Key", key), ("Conflict", id)].into_iter().filter(|(_, value)| !value.is_empty());
     let explanation = html! {
         (facts(named.map(|(what, value)| (what, name(value)))))
-        p { "Responses and checkpoints may contain the data of your users. The audit log will record that you saw them." }
+        p { "Responses, checkpoints and paths may contain the data of your users. The audit log will record that you saw them." }
     };
     let command = match id.is_empty() {
         true => format!("holdfast ctl key show {} {}", shell_word(tenant), shell_word(key)),
@@ -37,7 +37,10 @@ pub(super) async fn show(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refu
         let (tenant, key) = (visit.params.get("tenant"), visit.params.get("key"));
         let record = lookup(visit, tenant, key).await?.record.ok_or(ApiError::KeyUnknown)?;
         let body = html! {
-            @if !record.path.is_empty() { h2 { "Request" } p { (name(&record.path)) } }
+            @if !record.path.is_empty() {
+                h2 { "Request" }
+                (facts([("Key", name(key)), ("Path", name(&record.path)), ("Begun", time(record.began_at_unix_ms))]))
+            }
             @if let Some(envelope) = &record.envelope { (response("Response", envelope)) }
             @if let Some(step) = &record.checkpoint { h2 { "Checkpoint " (name(&step.name)) } (data(&step.data)) }
         };

@@ -115,7 +115,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Markup, Refu
             (table(columns, rows, if_empty))
             @if may_resolve && (!page.keys.is_empty() || !page.next.is_empty()) {
                 p.buttons {
-                    a.button.primary href=(link("resolve-all", &all)) { "Resolve all that match" }
+                    a.button href=(link("resolve-all", &all)) { "Resolve all that match" }
                     @if may_select { button { "Resolve the selected keys" } button.select-all type="button" { "Select all" } }
                 }
             }

@@ -91,6 +91,9 @@ pub(in crate::serving::console) async fn lookup(
 
 /// What a retry of a key gets.
 pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str {
+    if record.state() == v1::KeyState::Held && !record.cause.is_empty() {
+        return "The attempt has ended without an outcome, but its work may go on. It can be resolved when its lease has ended.";
+    }
     let Some(envelope) = &record.envelope else { return key_state(record.state()).1 };
     let header =
         |name: &str| envelope.headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);

@@ -213,7 +213,9 @@ async fn the_application_knows_its_execution() -> anyhow::Result<()> {
 #[tokio::test]
 async fn the_lease_is_kept_alive() -> anyhow::Result<()> {
     fn extends(region: &Region) -> usize {
-        region.received().iter().filter(|arrived| matches!(arrived.call, Call::Extend(_))).count()
+        // At the work limit, one more call reports the cause.
+        let is_extension = |call: &Call| matches!(call, Call::Extend(request) if request.cause.is_empty());
+        region.received().iter().filter(|arrived| is_extension(&arrived.call)).count()
     }
     for (limit, expected) in [(PATIENCE, 3), (Duration::ZERO, 0)] {
         let bench = Bench::new(rules().with_work_limit(limit)).await?;
