@@ -41,13 +41,10 @@ host: ""
 # For a release that adds nodes to a running cluster: addresses of some of its nodes, as HOST:7401.
 join: []
 
-# For a release whose volume `holdfast restore` has written. Pass these to that release only, and keep them out of your values file.
+# For a release whose volume `holdfast restore` has written. Pass it to that release only, and keep it out of your values file.
 restore:
   # The number of the restored node. The release then has only this node, whatever `nodes`, `firstNodeId` and cluster.regions say.
   node: 0
-  # Set it after `holdfast reconcile --seal`. Until then the retry of a request from after the backup would run again, so the node
-  # accepts no caller from outside its pod, and neither gateways nor backups run.
-  sealed: false
 
 tls:
   # Required. A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. A renewal needs no restart.

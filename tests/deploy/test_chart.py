@@ -109,20 +109,16 @@ def test_the_backup_job_tries_the_nodes_in_order_if_its_program_can() -> None:
 
 
 @pytest.mark.parametrize("shape", [{}, regions(1, 4, 7, region="us", backup={"enabled": True})], ids=["one", "three"])
-def test_a_restored_node_is_alone_and_closed_until_its_keys_are_sealed(shape: Object) -> None:
-    claims: list[object] = []
-    for sealed, expected in [(False, ("127.0.0.1:7400", 0, True)), (True, ("0.0.0.0:7400", 2, None))]:
-        objects = render(EXAMPLE, shape, {"restore": {"node": 1005, "sealed": sealed}})
-        nodes = find(objects, "StatefulSet", "holdfast")["spec"]
-        assert (nodes["replicas"], nodes["ordinals"]) == (1, {"start": 5})
-        assert expected == (
-            tomllib.loads(find(objects, "ConfigMap", "holdfast")["data"]["node.toml"])["listen"],
-            find(objects, "Deployment", "holdfast-gateway")["spec"]["replicas"],
-            find(objects, "CronJob", "holdfast-backup")["spec"].get("suspend"),
-        )
-        assert "elsewhere" not in find(objects, "ConfigMap", "holdfast-gateway")["data"]["gateway.toml"]
-        claims.append(nodes["volumeClaimTemplates"])
-    assert claims[0] == claims[1], "Kubernetes would refuse the upgrade"
+def test_a_restored_node_is_alone(shape: Object) -> None:
+    objects = render(EXAMPLE, shape, {"restore": {"node": 1005}})
+    nodes = find(objects, "StatefulSet", "holdfast")["spec"]
+    assert (nodes["replicas"], nodes["ordinals"]) == (1, {"start": 5})
+    assert "elsewhere" not in find(objects, "ConfigMap", "holdfast-gateway")["data"]["gateway.toml"]
+
+
+def test_an_upgrade_may_pass_the_restore_values_of_0_9_0() -> None:
+    assert render(EXAMPLE, {"restore": {"node": 0, "sealed": False}}) == render(EXAMPLE)
+    assert render(EXAMPLE, {"restore": {"node": 2, "sealed": True}}) == render(EXAMPLE, {"restore": {"node": 2}})
 
 
 def test_lint() -> None:
@@ -167,7 +163,8 @@ REFUSED: list[tuple[Mapping[str, object], str]] = [
     ({"join": ["a:7401"], "firstNodeId": 4, "cluster": {"create": True}}, "omit cluster.create"),
     ({"restore": {"node": 2}, "cluster": {"create": True}}, "starts a restored node alone"),
     ({"restore": {"node": 2}, "join": ["a:7401"], "firstNodeId": 4}, "omit restore"),
-    ({"restore": {"node": 2}, "pod": {"env": [{"name": "HOLDFAST_LISTEN"}]}}, "before its keys are sealed"),
+    ({"restore": {"node": 2}, "image": {"tag": "0.9.0"}}, "with a newer image"),
+    ({"restore": {"node": 2}, "insecure": True}, "would prune the backups of the lost cluster"),
     ({"gateway": {"config": ""}}, "set gateway.config"),
     ({"gateway": {"tokenSecret": ""}}, "set gateway.tokenSecret"),
     ({"gateway": {"tlsSecret": ""}}, "set gateway.tlsSecret"),

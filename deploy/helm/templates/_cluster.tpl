@@ -9,11 +9,6 @@
 {{ with (.Values.restore | default dict).node }}{{ mod . 1000 }}{{ end }}
 {{- end }}
 
-{{/* Not empty while a restored node would grant the keys from after its backup again. */}}
-{{- define "holdfast.awaitsSealing" -}}
-{{ if include "holdfast.restoredNode" . }}{{ if not .Values.restore.sealed }}true{{ end }}{{ end }}
-{{- end }}
-
 {{/* The nodes of this release, as YAML: count, firstNodeId, host. */}}
 {{- define "holdfast.own" -}}
 {{- $own := .Values }}
@@ -108,12 +103,7 @@ role = "witness"
 {{- define "holdfast.nodeSettings" -}}
 # A directory of the node's own, which it closes to other users. The root of the volume belongs to root.
 data_dir = "/var/lib/holdfast/data"
-{{- if include "holdfast.awaitsSealing" . }}
-# Keeps out services and the gateways of other releases, also where no NetworkPolicy is enforced. `kubectl port-forward` reaches it.
-listen = "127.0.0.1:7400"
-{{- else }}
 listen = "{{ .Values.pod.listen }}:7400"
-{{- end }}
 peer_listen = "{{ .Values.pod.listen }}:7401"
 health_listen = "{{ .Values.pod.listen }}:7402"
 {{- if .Values.tls.secretName }}

@@ -8,9 +8,6 @@ metadata:
   {{- include "holdfast.metadata" (list . "-backup" "backup") | nindent 2 }}
 spec:
   schedule: {{ quote .Values.backup.schedule }}
-  {{- if include "holdfast.awaitsSealing" . }}
-  suspend: true
-  {{- end }}
   timeZone: Etc/UTC
   concurrencyPolicy: Forbid
   successfulJobsHistoryLimit: 1

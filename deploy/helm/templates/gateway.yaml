@@ -18,8 +18,7 @@ kind: Deployment
 metadata:
   {{- $metadata | nindent 2 }}
 spec:
-  {{- /* A gateway that cannot reach the restored node would still run the requests of routes that fail open. */}}
-  replicas: {{ if include "holdfast.awaitsSealing" . }}0{{ else }}{{ .Values.gateway.replicas }}{{ end }}
+  replicas: {{ .Values.gateway.replicas }}
   strategy:
     rollingUpdate: { maxUnavailable: 0, maxSurge: 1 }
   selector:
