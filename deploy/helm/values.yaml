@@ -61,6 +61,7 @@ insecure: false
 settings: {}
 
 # A Secret whose key `root.key` has the root keys of docs/guides/personal-data.md. Only nodes get it, and read it when they start.
+# Required for backups to a bucket.
 rootKeySecret: ""
 
 # Issuers of JWTs for services and for logins to the console, by name, with the fields in docs/reference/access.md.

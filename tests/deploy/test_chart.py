@@ -19,6 +19,7 @@ from support.processes import run
 PLAIN = REPOSITORY / "deploy/kubernetes"
 EXAMPLE: Object = yaml.safe_load((PLAIN / "values.yaml").read_text())
 TRIAL: Object = {"image": {"repository": "holdfast"}, "cluster": {"id": "trial"}, "region": "eu", "insecure": True}
+BUCKET: Object = {"backup": {"claimName": "", "url": "s3://backups/eu #1", "envSecret": "s3"}}
 SOURCES = [{"ipBlock": {"cidr": "10.0.0.0/8"}}]
 EVERY_OPTION = merged(
     EXAMPLE,
@@ -83,12 +84,21 @@ def validate(manifests: str, directory: Path, *version: str) -> subprocess.Compl
 
 
 def test_backups_to_a_bucket_need_no_volume(tmp_path: Path) -> None:
-    objects = render(EXAMPLE, {"backup": {"claimName": "", "url": "s3://backups/eu #1", "envSecret": "s3"}})
+    objects = render(EXAMPLE, BUCKET, {"rootKeySecret": "root-key"})
     pod = pods_of(objects)["backup"]
     assert "--to=s3://backups/eu #1" in pod["containers"][0]["args"]
     assert pod["containers"][0]["envFrom"] == [{"secretRef": {"name": "s3"}}]
     assert "backups" not in [each["name"] for each in pod["volumes"] + pod["containers"][0]["volumeMounts"]]
     assert validate(yaml.safe_dump(find(objects, "CronJob", "holdfast-backup")), tmp_path).returncode == 0
+
+
+def test_backups_to_a_bucket_need_a_root_key_or_insecure() -> None:
+    variable = {"pod": {"env": [{"name": "HOLDFAST_ROOT_KEY_FILE", "value": "/mounted/root.key"}]}}
+    # A key that only the job has encrypts nothing.
+    for refused in [dict[str, object](), {"backup": variable}]:
+        assert "unencrypted: set rootKeySecret" in helm_template(EXAMPLE, BUCKET, refused).stderr
+    for values in [{"rootKeySecret": "key"}, {"settings": {"root_key_command": "key"}}, variable, {"insecure": True}]:
+        render(EXAMPLE, BUCKET, values)
 
 
 def test_the_backup_job_has_its_own_speed_deadline_and_identity() -> None:

@@ -135,6 +135,13 @@
 {{- if not (or .tokenSecret $values.insecure) }}
 {{- fail "set backup.tokenSecret to a Secret with a token of the role backup" }}
 {{- end }}
+{{- $hasRootKey := or $values.rootKeySecret $values.settings.root_key_command }}
+{{- range $values.pod.env }}
+{{- if has .name (list "HOLDFAST_ROOT_KEY_FILE" "HOLDFAST_ROOT_KEY_COMMAND") }}{{ $hasRootKey = true }}{{ end }}
+{{- end }}
+{{- if and .url (not (or $hasRootKey $values.insecure)) }}
+{{- fail "backup.url would get all responses and the key that signs tokens unencrypted: set rootKeySecret (docs/guides/deploy/kubernetes.md), or insecure=true for a trial" }}
+{{- end }}
 {{- end }}
 {{- end }}
 
