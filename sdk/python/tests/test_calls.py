@@ -114,10 +114,12 @@ def test_pages_stay_in_their_region_and_pause_between_sends() -> None:
 
 
 def test_positions_never_go_backwards() -> None:
-    simulation = Simulation(in_turn(*(reply({"outcome": "mismatch"}, epoch="eu/0=1", position=n) for n in "586")))
+    low, between, high = 2**53 - 3, 2**53 - 2, 2**53 - 1
+    replies = (reply({"outcome": "mismatch"}, epoch="eu/0=1", position=str(n)) for n in (low, high, between))
+    simulation = Simulation(in_turn(*replies))
     for _ in range(4):
         simulation.reserve()
-    assert simulation.sent("seen") == [None, 5, 8, 8]
+    assert simulation.sent("seen") == [None, low, high, high]
 
 
 def test_calls_go_to_the_discovered_leader_and_follow_a_change() -> None:

@@ -116,13 +116,14 @@ for (const [transport, fetcher] of [
     test("positions only grow, and are not sent to another region", async () => {
       const at = ({ res }: Received, position: number) =>
         res.setHeader("holdfast-epoch", "eu/0=3").setHeader("holdfast-position", position) && MISMATCH;
-      const near = await scriptedNode((call, nth) => (nth < 3 ? at(call, [7, 5, 9][nth] ?? 0) : drop(call)));
+      const last = Number.MAX_SAFE_INTEGER;
+      const near = await scriptedNode((call, nth) => (nth < 3 ? at(call, [7, 5, last][nth] ?? 0) : drop(call)));
       const far = await scriptedNode((call) => at(call, 1000));
       const client = clientOf([near.address], { elsewhere: [far.address] });
       for (let calls = 0; calls < 4; calls++) await client.reserve(RESERVE);
       assert.deepEqual(
         near.calls.map(({ body }) => body.seen),
-        [undefined, 7, 7, 9],
+        [undefined, 7, 7, last],
       );
       assert.deepEqual(
         far.calls.map(({ body }) => [body.seen, body.nonce]),
