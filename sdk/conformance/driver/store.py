@@ -57,11 +57,14 @@ class Node:
         self.process.kill()
 
     async def restore(self) -> None:
-        """Restores the only node of a cluster from its own data. Lookups of free keys then get `grant-unknown`."""
+        """Restores the only node of a cluster from its own data, and opens it. Free keys are then `grant-unknown`."""
         self.kill()
         flags = ["--actor", "driver", "--reason", "conformance"]
         await output_of(_program(), "restore", "--data-dir", self._data, *flags)
         await self.start()
+        # A program before 0.10.0 lacks the command, and starts open.
+        if "accept-loss" in await output_of(_program(), "ctl", "--help"):
+            await output_of(_program(), "ctl", "accept-loss", "--yes", f"--address=http://{HOST}:{self.port}", *flags)
 
 
 def single_node(folder: Path, name: str, *flags: str) -> Node:
