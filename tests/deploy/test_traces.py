@@ -160,7 +160,8 @@ def test_one_trace_leads_from_the_client_to_other_regions(
 def test_the_caller_decides_and_a_shutdown_sends_the_last_spans(
     holdfast: Path, processes: Processes, collector: Collector, tmp_path: Path
 ) -> None:
-    node, address = start_dev(holdfast, processes, tmp_path, "--otlp-endpoint", collector.url, "--otlp-ratio", "1")
+    flags = ["--otlp-endpoint", collector.url, "--otlp-ratio", "1"]
+    node, address = start_dev(holdfast, processes, tmp_path / "data", *flags)
     assert reserve(address, "not-sampled", f"00-{uuid.uuid4().hex}-{CALLER_SPAN}-00") == "granted"
     assert reserve(address, "undecided") == "granted"
     assert node.stop() == 0
@@ -182,7 +183,7 @@ def test_a_bad_collector_costs_spans_only(
         if is_listening:
             collector.listen()
         url = f"http://127.0.0.1:{collector.getsockname()[1]}"
-        node, address = start_dev(holdfast, processes, tmp_path, "--otlp-endpoint", url, "--otlp-ratio", "1")
+        node, address = start_dev(holdfast, processes, tmp_path / "data", "--otlp-endpoint", url, "--otlp-ratio", "1")
         assert [reserve(address, f"key-{number}") for number in range(10)] == ["granted"] * 10
         wait_until("the count of dropped spans", lambda: spans_total(address, "dropped") == 30)
         assert spans_total(address, "exported") == 0
