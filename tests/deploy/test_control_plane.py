@@ -22,6 +22,7 @@ from support.waiting import wait_until
 pytestmark = pytest.mark.soak
 
 RELEASED = "8c27d07a"
+RELEASE_0_9_0 = "d6f51c84"
 VALUES: Object = {
     "image": {"repository": "holdfast", "tag": "1"},
     "cluster": {"id": "payments"},
@@ -122,8 +123,11 @@ def namespace(plane: ControlPlane) -> Iterator[Namespace]:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("released")
-    run(["git", "archive", f"--output={directory}/chart.tar", f"{RELEASED}:deploy/helm"], cwd=REPOSITORY)
+    return chart_of(RELEASED, tmp_path_factory.mktemp("released"))
+
+
+def chart_of(commit: str, directory: Path) -> Path:
+    run(["git", "archive", f"--output={directory}/chart.tar", f"{commit}:deploy/helm"], cwd=REPOSITORY)
     run(["tar", "-xf", "chart.tar"], cwd=directory)
     return directory
 
@@ -287,12 +291,19 @@ def test_no_zone_gets_a_majority(namespace: Namespace, nodes: int, placed: list[
     assert [len(pods) for pods in kubelet.zones().values()] == placed
 
 
-def test_a_restored_node_is_opened_by_an_upgrade_and_never_by_an_install(namespace: Namespace) -> None:
-    namespace.helm({"restore": {"node": 2}})
+def test_a_restored_node_stays_alone_and_gets_backups_without_tokens_in_an_upgrade(namespace: Namespace) -> None:
+    restored = {"restore": {"node": 2}, "insecure": True}
+    assert "holdfast ctl accept-loss" in namespace.helm(restored).stdout
     namespace.wait_for("1", ["holdfast-2"])
     assert "cannot change" in namespace.helm({}, check=False).stderr
-    sealed = {"restore": {"node": 2, "sealed": True}}
-    namespace.helm(sealed)
-    namespace.kubelet.wait("the restart", lambda: namespace.kubelet.stopped)
-    namespace.plane.run("helm", "uninstall", "holdfast", f"--namespace={namespace.name}")
-    assert "install without it" in namespace.helm(sealed, check=False).stderr
+    namespace.helm(merged(restored, {"backup": {"enabled": True, "claimName": "backups"}}))
+
+
+def test_an_upgrade_does_not_open_a_node_that_0_9_0_has_restored(namespace: Namespace, tmp_path: Path) -> None:
+    old, restored = chart_of(RELEASE_0_9_0, tmp_path), {"restore": {"node": 2}}
+    namespace.helm(restored, chart=old)
+    for flags in [[], ["--reuse-values"]]:
+        assert "finish the restore" in namespace.helm(restored, *flags, check=False).stderr
+    namespace.helm({"restore": {"node": 2, "sealed": True}}, chart=old)
+    namespace.helm(image("2"), "--reuse-values")
+    namespace.wait_for("2", ["holdfast-2"])

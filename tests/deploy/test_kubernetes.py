@@ -103,12 +103,12 @@ class Cluster:
         headers = {"Authorization": f"Bearer {self._token.strip()}"}
         return self.post(pod, 7400, f"/v1/{method}", {"tenant": "shop", "key": key, **fields}, headers).json()
 
-    def reserve(self, pod: str, key: str) -> Object:
-        return self.api(pod, "reserve", key, fingerprint="aa")
+    def reserve(self, pod: str, key: str, **fields: object) -> Object:
+        return self.api(pod, "reserve", key, fingerprint="aa", **fields)
 
-    def store(self, pod: str, key: str) -> bool:
+    def store(self, pod: str, key: str, **fields: object) -> bool:
         """Reserves and completes a new key."""
-        grant = self.reserve(pod, key)
+        grant = self.reserve(pod, key, **fields)
         if grant.get("outcome") != "granted":
             return False
         reply = self.api(pod, "complete", key, token=grant["token"], envelope={"status": 201})
@@ -120,10 +120,12 @@ class Cluster:
             assert self.reserve(pod, key)["outcome"] == "replay"
 
     def back_up(self, *values: Object, release: str = "holdfast", namespace: str = "holdfast") -> None:
-        objects = render(VALUES, BACKUP, *values, release=release, namespace=namespace)
-        job = find(objects, "CronJob", f"{release}-backup")
-        process = self.kubelet.run_job("backup", job, job["spec"]["jobTemplate"]["spec"]["template"])
+        process = self.run_backup_job(render(VALUES, BACKUP, *values, release=release, namespace=namespace), release)
         assert process.child.returncode == 0, process.log()
+
+    def run_backup_job(self, objects: list[Object], release: str = "holdfast") -> Process:
+        job = find(objects, "CronJob", f"{release}-backup")
+        return self.kubelet.run_job("backup", job, job["spec"]["jobTemplate"]["spec"]["template"])
 
     def restore(self, claim: str, gone: str) -> None:
         """Runs the pod of the guide on the only backup."""
@@ -131,8 +133,25 @@ class Cluster:
         (text,) = re.findall(r"```yaml\n( +apiVersion: v1\n +kind: Pod\n.*?)```", GUIDE.read_text(), re.S)
         text = textwrap.dedent(text).replace("holdfast-TIME.tar", backup.name)
         pod = yaml.safe_load(text.replace("data-holdfast-2", claim).replace("--gone=1,3", f"--gone={gone}"))
+        if not gone:
+            pod["spec"]["containers"][0]["args"].remove("--gone=")
         process = self.kubelet.run_job("restore", pod, pod)
         assert process.child.returncode == 0, process.log()
+
+    def seal(self, pod: str, holdfast: Path, *keys: str) -> None:
+        """Runs the commands of the guide, with an export that has these keys."""
+        (self._directory / "restore.token").write_text(self._run_as_in_guide(pod, "token create restore"))
+        (self._directory / "bank.csv").write_text("key,effect\n" + "".join(f"{key},charge-{key}\n" for key in keys))
+        (seal,) = re.findall(r"^ +holdfast (reconcile .*)", GUIDE.read_text().replace("\\\n", ""), re.M)
+        # `kubectl port-forward` also connects from within the network of the pod.
+        run([*self.kubelet.pods[pod].host.prefix, holdfast, *shlex.split(seal)], cwd=self._directory)
+
+    def accept_loss(self, pod: str) -> None:
+        self._run_as_in_guide(pod, "accept-loss", "--yes")
+
+    def _run_as_in_guide(self, pod: str, command: str, *flags: str) -> str:
+        (arguments,) = re.findall(rf"kubectl exec .* -- holdfast ctl ({command} [^>\n]*)", GUIDE.read_text())
+        return self.ctl(pod, *shlex.split(arguments), *flags)
 
 
 @pytest.fixture
@@ -235,6 +254,35 @@ def test_the_loss_of_all_volumes_creates_no_cluster(cluster: Cluster) -> None:
     pod = kubelet.pods["holdfast-1"]
     kubelet.wait("the advice", lambda: "no other member to join: restore a backup" in pod.process.log())
     assert (kubelet.probe(pod, "readinessProbe"), kubelet.probe(pod, "livenessProbe")) == (503, 200)
+
+
+def test_a_restored_node_serves_no_caller_and_no_backup_until_the_loss_is_accepted(
+    cluster: Cluster, holdfast: Path
+) -> None:
+    kubelet, node, endpoint = cluster.kubelet, "holdfast-1", "POST /v1/charges"
+    cluster.create({"nodes": 1})
+    assert cluster.store(node, "saved", endpoint=endpoint)
+    cluster.back_up({"nodes": 1})
+    (original,) = kubelet.claim("holdfast-backups").glob("*.tar")
+    assert cluster.store(node, "lost", endpoint=endpoint)
+    kubelet.delete(node, lose_volume=True)
+
+    cluster.restore(f"data-{node}", gone="")
+    objects = render(VALUES, BACKUP, {"restore": {"node": 1}, "backup": {"keep": 1}})
+    kubelet.apply(objects)
+    kubelet.wait_until_ready()
+    assert [cluster.reserve(node, key)["outcome"] for key in ["first", "lost", "new"]] == ["in_doubt"] * 3
+    assert not cluster.responds(node, "status")
+    assert "accept-loss" in cluster.run_backup_job(objects).log()
+    assert list(kubelet.claim("holdfast-backups").glob("*.tar")) == [original]
+
+    cluster.seal(node, holdfast, "saved", "lost")
+    cluster.accept_loss(node)
+    cluster.assert_replays(node, "first")
+    # That is what a sealed key tells a caller that sends only a digest.
+    assert cluster.reserve(node, "lost", endpoint=endpoint)["outcome"] == "mismatch"
+    assert cluster.store(node, "new")
+    assert cluster.run_backup_job(objects).child.returncode == 0
 
 
 def test_an_insecure_trial_needs_no_secret(cluster: Cluster) -> None:
@@ -411,8 +459,9 @@ def test_a_backup_is_restored_and_moved_to_three_nodes(cluster: Cluster, holdfas
         kubelet.delete(name, lose_volume=True)
 
     cluster.restore("data-holdfast-2", gone="1,3")
-    kubelet.apply(render(VALUES, {"nodes": 1, "firstNodeId": 2}))
+    kubelet.apply(render(VALUES, {"restore": {"node": 2}}))
     kubelet.wait_until_ready()
+    cluster.accept_loss("holdfast-2")
     cluster.assert_replays("holdfast-2", "first")
 
     kubelet.apply(
@@ -455,9 +504,7 @@ def test_a_gateway_serves_while_the_nodes_of_its_region_are_down(cluster: Cluste
 
 
 @pytest.mark.soak
-def test_the_restore_of_three_regions_charges_once(
-    cluster: Cluster, processes: Processes, holdfast: Path, tmp_path: Path
-) -> None:
+def test_the_restore_of_three_regions_charges_once(cluster: Cluster, processes: Processes, holdfast: Path) -> None:
     kubelet, node, own, stray = cluster.kubelet, "holdfast-eu-2", "holdfast-eu-gateway-0", "holdfast-us-gateway-0"
     shared = create_three_regions(cluster, 3)
     gateway, service = prepare_gateway(cluster, processes, node)
@@ -466,7 +513,6 @@ def test_the_restore_of_three_regions_charges_once(
     # This gateway outlives its region, and knows the address of the restored node.
     kubelet.apply(release({"region": "us"}, release="holdfast-us", namespace="us"))
     kubelet.wait_until_ready()
-    (tmp_path / "ada.token").write_text(cluster.ctl(node, "token", "create", "ada", "--role=operator", "--actor=ada"))
 
     def pay(pod: str, key: str) -> int:
         return cluster.pay(pod, f"/v1/charges?{key}", key).status
@@ -487,19 +533,12 @@ def test_the_restore_of_three_regions_charges_once(
     cluster.restore(f"data-{node}", gone="1,3,11,12,13,21,22,23")
     kubelet.apply(release({"restore": {"node": 2}}, release="holdfast-eu", namespace="eu"))
     kubelet.wait_until_ready()
-    assert set(kubelet.pods) == {node, stray}
-    kubelet.wait("new keys to be granted", lambda: cluster.responds(node, "status"))
-    assert pay(stray, keys[-1]) == 503
-    with pytest.raises(ConnectionRefusedError):
-        cluster.reserve(node, keys[-1])
+    assert set(kubelet.pods) == {node, own, stray}
+    assert [pay(pod, keys[-1]) for pod in [own, stray]] == [503, 503]
+    assert cluster.reserve(node, keys[-1])["outcome"] == "in_doubt"
 
-    (tmp_path / "bank.csv").write_text("key,effect\n" + "".join(f"{key},charge-{key}\n" for key in keys))
-    (seal,) = re.findall(r"^ +holdfast (reconcile .*)", GUIDE.read_text().replace("\\\n", ""), re.M)
-    # `kubectl port-forward` also connects from within the network of the pod.
-    run([*kubelet.pods[node].host.prefix, holdfast, *shlex.split(seal)], cwd=tmp_path)
-    kubelet.apply(release({"restore": {"node": 2, "sealed": True}}, release="holdfast-eu", namespace="eu"))
-    kubelet.roll()
-    kubelet.wait_until_ready()
+    cluster.seal(node, holdfast, *keys)
+    cluster.accept_loss(node)
     pay_all(own, "new", *keys[:2])
     for key in keys:
         kubelet.wait(f"a decision on {key}", lambda key=key: pay(own, key) != 503)

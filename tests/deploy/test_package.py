@@ -119,6 +119,8 @@ def test_the_timer_makes_backups_that_can_be_restored(machine: Machine) -> None:
     restore = f"holdfast restore --from /var/backups/holdfast/{kept[1].name} --data-dir /var/lib/holdfast --reason test"
     machine.run(f"runuser -u holdfast -- {restore}; systemctl start holdfast; {READY}")
     assert "shop" in machine.run("holdfast ctl tenant list").stdout
+    assert "accept-loss" in machine.run("holdfast ctl status", check=False).stdout
+    assert "callers are served" in machine.run("holdfast ctl accept-loss --yes --reason test").stdout
 
 
 def test_the_timer_shows_the_due_reviews(machine: Machine) -> None:
