@@ -9,7 +9,7 @@ import { test } from "node:test";
 import { promisify } from "node:util";
 import { atEnd, eventually, findProgram, needs, temporaryFolder } from "./support/harness.js";
 import { freeAddress, holdfast, Node, startNode, storeBinary } from "./support/nodes.js";
-import { auditOf, expectAudit, leaveUnknown, passes, recordOf, TENANT } from "./support/records.js";
+import { auditOf, expectAudit, HELD_LIST, leaveUnknown, passes, recordOf, TENANT } from "./support/records.js";
 import { type Fields, type Headers, PAGES, type Reply, SIGNED, Visitor } from "./support/visitor.js";
 
 const KEY = "order-1";
@@ -45,7 +45,7 @@ async function logIn(node: Node, access_token: string): Promise<Visitor> {
 }
 
 async function formToken(visitor: Visitor): Promise<string> {
-  return (await visitor.page("todo")).inputs("hidden").token?.[0] ?? assert.fail("the page has no token");
+  return (await visitor.page(HELD_LIST)).inputs("hidden").token?.[0] ?? assert.fail("the page has no token");
 }
 
 /** Every action with all of its fields but the token. The first one would resolve `KEY`. */
@@ -55,6 +55,7 @@ async function everyAction(node: Node): Promise<[[string, Fields], ...[string, F
   const key = `${epoch}.${sequence} ${TENANT} ${KEY}`;
   return [
     ["resolve", { ...signed, key, verdict: "not-executed", confirm: "resolve" }],
+    ["resolve-all", { ...signed, tenant: TENANT, verdict: "not-executed", confirm: "resolve" }],
     ["take-conflict", { ...signed, id }],
     ["close-conflict", { ...signed, id, verdict: "not-needed", confirm: "close" }],
     ["move-home", { ...signed, home: "local", region: "local" }],
@@ -84,11 +85,13 @@ async function expectAccepted(node: Node, visitor: Visitor, headers: Headers = {
 
 /** The visitor sees every page, is offered no action, and is refused each. */
 async function expectReadOnly(node: Node, visitor: Visitor): Promise<void> {
-  await passes(async () => assert.equal((await visitor.page("todo")).rows("Unknown since").length, 1));
+  await passes(async () => assert.equal((await visitor.page("todo")).rows("Held keys").length, 1));
+  assert.equal((await visitor.page(HELD_LIST)).rows("Key").length, 1);
   const actions = await everyAction(node);
-  for (const path of [...PAGES, `keys?tenant=${TENANT}&key=${KEY}`]) {
+  for (const path of [...PAGES, HELD_LIST, `keys?tenant=${TENANT}&key=${KEY}`]) {
     const { html } = await visitor.page(path);
     assert.match(html, /read only/);
+    assert.doesNotMatch(html, /type="checkbox"/);
     for (const [action] of actions) assert.ok(!html.includes(`href="/console/${action}`), action);
   }
   for (const [path, fields] of actions) (await visitor.get(path, fields)).expect(403);
@@ -278,7 +281,7 @@ test("with auth the role decides", async (t) => {
     const form = await visitor.page("transfer-leaders", { node: "1" });
     await node.ctl("token", "revoke", "operator");
     (await visitor.get("")).expect(401);
-    (await visitor.submit(form)).expect(401);
+    (await visitor.submit(form)).expect(401, /Nothing was done\. Your session had ended/);
     await node.ctl("token", "create", "operator", "--role", "operator");
     (await visitor.get("")).expect(401);
     await other.page("");

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { before, test } from "node:test";
-import { eventually, findProgram, type Json, needs } from "./support/harness.js";
+import { findProgram, type Json, needs } from "./support/harness.js";
 import { type Node, startNode } from "./support/nodes.js";
 import {
   auditOf,
@@ -12,6 +12,7 @@ import {
   expectAudit,
   formOfKey,
   grant,
+  HELD_LIST,
   leaveUnknown,
   names,
   passes,
@@ -118,6 +119,10 @@ test("a form without a name, a reason, a verdict or the typed word changes nothi
     { verdict: [] },
     { status: "" },
     { status: "99" },
+    { status: "100" },
+    { status: "101" },
+    { status: "102" },
+    { status: "600" },
     { key: "no selection" },
   ];
   for (const gap of gaps)
@@ -129,10 +134,7 @@ test("a form without a name, a reason, a verdict or the typed word changes nothi
 });
 
 test("100 keys are resolved at once, each with its own entry and result; 101 are refused", async () => {
-  const pages = await eventually(async () => {
-    const all = await visitor.walk("todo", "Next");
-    return all.flatMap((page) => page.rows("Unknown since")).length > BATCH.length ? all : undefined;
-  });
+  const pages = await visitor.walk(HELD_LIST, "Next");
   const token = pages[0]?.inputs("hidden").token ?? [];
   const selected = pages.flatMap((page) => page.inputs("checkbox").key ?? []).filter((key) => key.includes("batch"));
   assert.equal(selected.length, 101);
@@ -151,13 +153,11 @@ test("100 keys are resolved at once, each with its own entry and result; 101 are
   assert.deepEqual(await decisionsOn(...keys), [...Array(100).fill(["ada: ticket 812"]), []]);
   const released = (await node.ctl("key", "list", TENANT, "--state", "released")).keys.map(({ key }: Json) => key);
   assert.deepEqual(released.sort(), keys.slice(0, 100).sort());
-  await passes(async () => {
-    const left = (await visitor.page("todo")).rows("Unknown since").filter((row) => row.Key?.startsWith("batch"));
-    assert.deepEqual(
-      left.map((row) => row.Key),
-      [`${keys[100]} ${TENANT}`],
-    );
-  });
+  const left = (await visitor.page(HELD_LIST)).rows("Key").filter((row) => row.Key?.startsWith("batch"));
+  assert.deepEqual(
+    left.map((row) => row.Key),
+    [keys[100]],
+  );
 });
 
 test("a key that has changed since its form was shown gets 409, with what holds now", async () => {
@@ -206,11 +206,12 @@ test("two operators resolve one key at once: one does, the other gets 409", asyn
 });
 
 test("no page has stored data; a signed request shows it, and is in the audit", async () => {
-  await passes(async () => assert.match((await visitor.page("todo")).text, /card-charged/));
+  await passes(async () => (await resolveForm("paying")).expect(200, /card-charged/));
   const forms = await Promise.all(["paid", "paying"].map((key) => formOfKey(visitor, key, "Show stored data")));
   const details = ["paid", "paying"].map((key) => `keys?tenant=${TENANT}&key=${key}`);
   details.push(`endpoints?tenant=${TENANT}&endpoint=${CHARGES}`, await formOfKey(visitor, "paying", "Resolve"));
-  for (const path of [...PAGES, ...details, ...forms]) assert.deepEqual(secretsIn(await visitor.page(path)), [], path);
+  for (const path of [...PAGES, HELD_LIST, ...details, ...forms])
+    assert.deepEqual(secretsIn(await visitor.page(path)), [], path);
 
   for (const [at, secret] of Object.values(SECRETS).entries()) {
     const form = await visitor.page(forms[at] ?? "");

@@ -20,6 +20,7 @@ before(async () => {
   [eu, visitor] = [first, new Visitor(first.url)];
   await applyPolicies(us);
   await leaveUnknown(us, ["held-1", "held-2"]);
+  await passes(async () => (await visitor.page("todo")).expect(200, /Unknown outcomes 2 /));
   await Promise.all(["last-1", "last-2"].map((key) => grant(us, key, { lease_ms: 600_000 })));
   await us.stop();
 });
@@ -31,6 +32,40 @@ test("while the lease of a failed region runs, its keys in doubt are not known y
   const page = await eventually(async () => (await visitor.page("regions")).expect(200, /no answer/));
   const home = page.rows("Home").find((row) => row.Home === "us");
   assert.match(home?.["Keys in doubt"] ?? "", /not known yet|refused/);
+});
+
+test("the finding on keys in doubt leads to their list, which has each once", async () => {
+  await untilListed();
+  await passes(async () => {
+    const now = await visitor.page("");
+    const at = now.findings.findIndex(({ alert }) => alert === "HoldfastKeysInDoubt");
+    const details = await visitor.page(now.links("Details")[at] ?? assert.fail(now.text));
+    assert.deepEqual(
+      details
+        .rows("Key")
+        .map((row) => row.Key)
+        .sort(),
+      ["held-1", "held-2", "last-1", "last-2"].map((key) => `${key} ${TENANT}`),
+    );
+  });
+});
+
+test("a verdict on all that match names the keys in doubt that it leaves, and can be repeated", async () => {
+  await untilListed();
+  const form = await eventually(async () =>
+    (await visitor.page("resolve-all", { tenant: TENANT })).expect(200, /2 held keys/),
+  );
+  for (const name of ["ada", "grace"]) {
+    (await visitor.submit(form, { verdict: "not-executed", confirm: "resolve", name })).expect(200);
+    await passes(async () => {
+      const todo = (await visitor.page("todo")).expect(
+        200,
+        RegExp(`Resolved 0 of 2 keys, and left 2 unchanged.*by ${name}`),
+      );
+      const left = todo.rows("Why").filter((row) => row.Why?.includes("unreachable region"));
+      assert.deepEqual(left.map((row) => row["Unchanged key"]).sort(), ["held-1", "held-2"]);
+    });
+  }
 });
 
 test("ctl says what is known of a key in doubt, and how it can be resolved", async () => {

@@ -151,10 +151,15 @@ test("To do equals ctl key list, in every region", async () => {
     await passes(async () => {
       const { keys } = await one.ctl("key", "list", TENANT, "--state", "outcome_unknown");
       const page = await new Visitor(one.url).page("todo");
-      const shown = page.rows("Unknown since").map((row) => [row.Key, row.Endpoint, row["Unknown since"]?.slice(-23)]);
+      const oldest = Math.min(...keys.map((key: Json) => key.began_at_unix_ms));
       assert.deepEqual(
-        sorted(shown),
-        sorted(keys.map((key: Json) => [`${key.key} ${TENANT}`, key.endpoint, time(key.changed_at_unix_ms)])),
+        page.rows("Held keys").map((row) => [row.Endpoint, row["Held keys"], row["Oldest request"]?.slice(-23)]),
+        [[`${CHARGES} ${TENANT}`, count(keys.length), time(oldest)]],
+      );
+      const list = await new Visitor(one.url).page(page.links("Show the keys")[0] ?? "");
+      assert.deepEqual(
+        sorted(list.rows("Begun").map((row) => [row.Key, row.Endpoint, row.Cause, row.Begun])),
+        sorted(keys.map((key: Json) => [key.key, key.endpoint, key.cause, time(key.began_at_unix_ms)])),
       );
       assert.match(page.text, /Unknown outcomes 6 /);
     });

@@ -32,7 +32,7 @@ describe("a key is resolved", NEEDS_CHROMIUM, () => {
   before(async () => {
     node = await startNode("--severity", "critical");
     await Promise.all(["order-1", "order-2"].map((key) => abandon(node, charge(key))));
-    await untilShown(node, "todo", "order-1", "order-2");
+    await untilShown(node, "", "2 requests with an unknown outcome");
   });
 
   test("by keyboard alone", async () => {
@@ -44,6 +44,7 @@ describe("a key is resolved", NEEDS_CHROMIUM, () => {
     await at(node, "")(page);
     await enter(page.getByRole("link", { name: "Skip to the content" }), "Enter");
     await enter(page.getByRole("link", { name: "Details" }).first(), "Enter");
+    await enter(page.getByRole("link", { name: "Show the keys" }), "Enter");
     await enter(page.getByLabel("Select order-1"), "Space");
     await enter(page.getByRole("button", { name: "Resolve the selected keys" }), "Enter");
     await enter(page.getByLabel("It did not run."), "ArrowDown");
@@ -63,11 +64,14 @@ describe("a key is resolved", NEEDS_CHROMIUM, () => {
     const page = await newPage({ javaScriptEnabled: false });
     await at(node, "todo")(page);
     assert.match(await page.locator("#age").innerText(), /^Figures of [\d-]+ [\d:]+ UTC$/);
-    for (const control of [page.getByLabel("Refresh"), page.getByText("Select all")]) {
-      assert.ok(await control.isHidden(), `${control} does nothing without the script`);
-    }
+    assert.ok(await page.getByLabel("Refresh").isHidden(), "it does nothing without the script");
+    await page.getByRole("link", { name: "Show the keys" }).click();
     await page.getByLabel("Select order-2").check();
+    assert.ok(await page.getByText("Select all").isHidden(), "it does nothing without the script");
     await page.getByRole("button", { name: "Resolve the selected keys" }).click();
+    // An invalid status in the field that is then hidden must not keep the browser from sending the form.
+    await page.getByLabel("It ran.").check();
+    await page.getByLabel("Status").fill("99");
     await page.getByLabel("It did not run.").check();
     await page.getByLabel("This cannot be undone").fill("resolve");
     await sign(page);

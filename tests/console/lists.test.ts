@@ -4,7 +4,18 @@ import assert from "node:assert/strict";
 import { before, test } from "node:test";
 import type { Json } from "./support/harness.js";
 import { holdfast, type Node, startNode } from "./support/nodes.js";
-import { auditOf, complete, grant, inBatches, leaveUnknown, MAILS, names, passes, TENANT } from "./support/records.js";
+import {
+  auditOf,
+  complete,
+  grant,
+  HELD_LIST,
+  inBatches,
+  leaveUnknown,
+  MAILS,
+  names,
+  passes,
+  TENANT,
+} from "./support/records.js";
 import { type Reply, Visitor } from "./support/visitor.js";
 
 const UNKNOWN = names("lost", 250);
@@ -36,7 +47,7 @@ test("ctl key list filters by state and endpoint, and says when its limit cuts t
     [[], [...UNKNOWN, "sending", "sent"]],
     [["--state", "outcome_unknown"], UNKNOWN],
     [["--state", "unfinished"], UNKNOWN],
-    [["--state", "held"], ["sending"]],
+    [["--state", "in_progress"], ["sending"]],
     [["--state", "released"], []],
     [
       ["--endpoint", MAILS],
@@ -52,23 +63,24 @@ test("ctl key list filters by state and endpoint, and says when its limit cuts t
   }
   const text = (...args: string[]) => holdfast("ctl", "--address", node.url, "key", "list", ...args);
   assert.match(
-    (await text(TENANT, "--state", "held")).stdout,
-    /^key +state .*\nsending +in_progress +1\.\d+ +\S+Z +POST \/v1\/mails\n$/,
+    (await text(TENANT, "--state", "in_progress")).stdout,
+    /^key +state +fencing +begun .*\nsending +in_progress +1\.\d+ +\S+Z +POST \/v1\/mails *\n$/,
   );
   assert.match((await text(TENANT, "--limit", "1")).stdout, /raise --limit/);
   assert.match((await text("other")).stdout, /no such key/);
   for (const flags of [
     ["--limit", "0"],
     ["--state", "lost"],
+    ["--state", "held"],
   ])
     assert.equal((await text(TENANT, ...flags)).code, 2);
 });
 
-test("a key in progress is called held only in JSON, and that value of the flag points to the held keys", async () => {
+test("a key in progress is called held only in JSON, and no filter or metric has that name", async () => {
   const ctl = (...args: string[]) => holdfast("ctl", "--address", node.url, ...args);
-  const old = await ctl("key", "list", TENANT, "--state", "held");
-  assert.match(old.stderr, /--state outcome_unknown/);
-  assert.deepEqual(await ctl("key", "list", TENANT, "--state", "in_progress"), { ...old, stderr: "" });
+  (await visitor.get(`/v1/keys/${TENANT}`, { state: "held" })).expect(400);
+  (await visitor.get("keys", { tenant: TENANT, state: "held" })).expect(400, /no such state/);
+  assert.doesNotMatch(`${await node.metrics()} ${JSON.stringify(await node.ctl("status"))}`, /held_keys/);
   assert.equal((await node.ctl("key", "list", TENANT, "--state", "in_progress")).keys[0].state, "held");
   assert.match((await ctl("key", "show", TENANT, "sending")).stdout, /^state +in_progress$/m);
   assert.doesNotMatch((await ctl("status")).stdout, /held keys/);
@@ -85,7 +97,7 @@ test("Keys lists and filters as ctl key list does, and counts on other pages lea
   assert.deepEqual((await listed(`${all}&state=unfinished`)).flat().sort(), UNKNOWN);
   const [mails] = (await visitor.page("endpoints", { tenant: TENANT, endpoint: MAILS })).links("2 keys");
   assert.deepEqual((await listed(mails)).flat().sort(), ["sending", "sent"]);
-  assert.deepEqual(await listed(`${mails}&state=held`), [["sending"]]);
+  assert.deepEqual(await listed(`${mails}&state=in_progress`), [["sending"]]);
   (await visitor.get("keys", { tenant: TENANT, state: "lost" })).expect(400, /no such state/);
 });
 
@@ -105,17 +117,12 @@ test("Tenants and Endpoints list each once", async () => {
   });
 });
 
-test("To do lists each key once, oldest first, also if keys are resolved between two pages", async () => {
+test("To do counts the held keys, and their list has each once, also if keys are resolved between two pages", async () => {
   await passes(async () => assert.match((await visitor.page("todo")).text, /Unknown outcomes 250 /));
-  const pages = await visitor.walk("todo", "Next");
+  assert.deepEqual((await visitor.page("todo")).links("Show the keys"), [`${node.url}/console/${HELD_LIST}`]);
+  const pages = await visitor.walk(HELD_LIST, "Next");
   const shown = column(pages, "Key");
   assert.deepEqual([lengths(shown), shown.flat().sort()], [[100, 100, 50], UNKNOWN]);
-  const { keys } = await node.ctl("key", "list", TENANT);
-  const since = shown.flat().map((name) => keys.find(({ key }: Json) => key === name).changed_at_unix_ms);
-  assert.deepEqual(
-    since,
-    since.toSorted((a, b) => a - b),
-  );
 
   const [first, second] = pages as [Reply, Reply];
   const form = await visitor.post("resolve", {
@@ -158,9 +165,14 @@ test("Audit lists each entry of all partitions once, newest first, also if entri
 });
 
 test("a cursor that makes no sense gets a page or 400", async () => {
-  for (const path of ["todo", "tenants", "endpoints", "nodes", "audit"]) {
+  for (const path of ["todo", "keys", "tenants", "endpoints", "nodes", "audit"]) {
     for (const value of ["-1", "x", "1.2", "18446744073709551615", "1.99999.18446744073709551615"]) {
-      const { status } = await visitor.get(path, { from: value, after: value, before: value });
+      const { status } = await visitor.get(path, {
+        from: value,
+        after: value,
+        before: value,
+        ...(path === "keys" && { tenant: TENANT }),
+      });
       assert.ok([200, 400].includes(status), `${path} with ${value} has status ${status}`);
     }
   }

@@ -7,7 +7,7 @@ import { faults, NEEDS_CHROMIUM, newPage, takeErrors } from "./support/browser.j
 import { eventually } from "./support/harness.js";
 import { type Node, startNode } from "./support/nodes.js";
 import { abandon, untilShown } from "./support/scenes.js";
-import { at, logIn } from "./support/views.js";
+import { at, heldList, logIn } from "./support/views.js";
 
 /** What `watch` adds to a page: the number of requests that the script has sent. */
 declare let requests: number;
@@ -56,7 +56,7 @@ describe("the script", NEEDS_CHROMIUM, () => {
   before(async () => {
     node = await startNode("--severity", "critical");
     await Promise.all(["order-1", "order-2"].map((key) => abandon(node, charge(key))));
-    await untilShown(node, "todo", "order-1", "order-2");
+    await untilShown(node, "", "2 requests with an unknown outcome");
   });
 
   test("asks every 5 s, gets 304 while nothing changes, and shows a change", async () => {
@@ -102,24 +102,31 @@ describe("the script", NEEDS_CHROMIUM, () => {
     assert.equal(await page.evaluate(() => requests), 1);
   });
 
-  test("keeps the focus and the ticked boxes", async () => {
+  test("keeps the focus", async () => {
+    const refund = { ...charge("refund-1"), endpoint: "POST /v1/refunds" };
+    await abandon(node, refund);
     const page = await watch(node, "todo");
-    const ticked = () => page.locator("#live :checked").evaluateAll((boxes) => boxes.map((box) => box.ariaLabel));
     const focused = () => page.evaluate(() => document.activeElement?.ariaLabel ?? document.activeElement?.id);
-    await page.getByLabel("Select order-2").check();
-    await page.getByLabel("Resolve order-1").focus();
+    const link = "Show the keys of POST /v1/refunds of acme";
+    await page.getByLabel(link).focus();
     await abandon(node, charge("order-3"));
-    await untilShown(node, "todo", "order-3");
+    assert.equal((await refreshIn(page, 5)).status(), 200);
+    assert.equal(await focused(), link);
+
+    await node.ctl("key", "resolve", "acme", refund.key, "--not-executed", "--actor", "ada", "--reason", "ticket 812");
     await refreshIn(page, 5);
-    assert.equal(await page.getByRole("checkbox").count(), 3);
-    assert.deepEqual([await ticked(), await focused()], [["Select order-2"], "Resolve order-1"]);
+    assert.deepEqual([await page.getByLabel(link).count(), await focused()], [0, "live"]);
+  });
 
-    await node.ctl("key", "resolve", "acme", "order-1", "--not-executed", "--actor", "ada", "--reason", "ticket 812");
-    await eventually(async () => (await refreshIn(page, 5)) && (await page.getByRole("checkbox").count()) === 2);
-    assert.deepEqual([await ticked(), await focused()], [["Select order-2"], "live"]);
-
+  test("selects all keys of a list, and leaves that list as it is", async () => {
+    const page = await watch(node, "todo");
+    await heldList(node, charge(""))(page);
+    const ticked = () =>
+      page.locator("#live :checked").evaluateAll((boxes) => boxes.map((box) => box.ariaLabel).sort());
+    await page.getByLabel("Select order-2").check();
+    await assertQuiet(page, 61);
     await page.getByRole("button", { name: "Select all" }).click();
-    assert.deepEqual(await ticked(), ["Select order-2", "Select order-3"]);
+    assert.deepEqual(await ticked(), ["Select order-1", "Select order-2", "Select order-3"]);
     await page.getByRole("button", { name: "Select all" }).click();
     assert.deepEqual(await ticked(), []);
   });

@@ -25,6 +25,9 @@ on_lapse = "regrant"
 consistency = "home"
 `;
 
+/** The page that lists the held charges. */
+export const HELD_LIST = `keys?${new URLSearchParams({ tenant: TENANT, endpoint: CHARGES, state: "outcome_unknown" })}`;
+
 /** Returns the file with the policies. */
 export async function applyPolicies(node: Node, text = POLICIES): Promise<string> {
   const file = join(temporaryFolder(), "shop.toml");

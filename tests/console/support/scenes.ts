@@ -18,12 +18,15 @@ export interface Request {
   fingerprint?: string;
   lease_ms?: number;
   wait_ms?: number;
+  correlation_id?: string;
+  /** The original request, in place of `fingerprint`. */
+  request?: { method: string; path: string };
 }
 
 const base64 = (text: string) => Buffer.from(text).toString("base64");
 
 export const reserve = (node: Node, request: Request) =>
-  node.call("reserve", { fingerprint: "aa", repeatable: true, ...request });
+  node.call("reserve", { fingerprint: request.request ? undefined : "aa", repeatable: true, ...request });
 
 export async function grant(node: Node, request: Request): Promise<string> {
   const withNonce = { ...request, nonce: randomBytes(16).toString("hex") };
@@ -39,12 +42,19 @@ export function complete(node: Node, { tenant, key }: Request, token: string, bo
   return node.call("complete", { tenant, key, token, envelope });
 }
 
-/** Lets the lease of a new key expire, after a checkpoint if `step` names one. Returns the token of the grant. */
-export async function abandon(node: Node, request: Request, step?: string): Promise<string> {
+/** Stores a 500 for a new key. */
+export async function fail(node: Node, request: Request): Promise<void> {
+  const [{ tenant, key }, token] = [request, await grant(node, request)];
+  await node.call("complete", { tenant, key, token, envelope: { status: 500, headers: [], body_base64: "" } });
+}
+
+/** Lets the lease of a new key expire, after a checkpoint and the report of a cause, if given. Returns its token. */
+export async function abandon(node: Node, request: Request, step?: string, cause?: string): Promise<string> {
   const { tenant, key } = request;
   const token = await grant(node, { ...request, lease_ms: 2000 });
   if (step)
     await node.call("checkpoint", { tenant, key, token, checkpoint: { name: step, data_base64: base64(step) } });
+  if (cause) await node.call("extend", { tenant, key, token, lease_ms: 50, cause });
   await eventually(async () => (await node.ctl("key", "show", "--", tenant, key)).record.state !== "held");
   return token;
 }
@@ -191,12 +201,13 @@ export async function busyShop(): Promise<Shop> {
   await applyPolicies(eu, policies("required", "2d"), "ada", "refunds are required, ticket 812");
 
   const charge = { tenant: "acme", endpoint: "POST /v1/charges", client_version: "checkout-web/5.2.0" };
-  const unknown = { ...charge, key: keyOf(901) };
+  const story = { request: { method: "POST", path: "/v1/charges" }, correlation_id: keyOf(900) };
+  const unknown = { ...charge, ...story, key: keyOf(901) };
   const completed = { ...charge, key: keyOf(902), client_version: "acme-android/3.9.0" };
   const drill = holdfast("drill", "--address", eu.url, "--actor", "ada", "--reason", "weekly drill");
   await Promise.all([
     abandon(eu, unknown, "card-authorised"),
-    abandon(eu, { ...charge, key: keyOf(903) }),
+    abandon(eu, { ...charge, key: keyOf(903) }, undefined, "timeout"),
     abandon(eu, { ...charge, key: keyOf(904), tenant: "globex", client_version: "globex-pos/2.8.1" }),
     abandon(eu, { ...charge, key: keyOf(905) }),
     runTwice(eu, {
@@ -217,7 +228,7 @@ export async function busyShop(): Promise<Shop> {
   await reportTraffic(eu, CALLERS.map(trafficOf));
   assert.equal((await drill).code, 0, (await drill).stdout + (await drill).stderr);
   await untilShown(eu, "", "OutcomesUnknown", "ConflictsOpen", "KeysReused", "QuotaNear");
-  await untilShown(eu, "todo", keyOf(901), keyOf(903), keyOf(904));
+  await untilShown(eu, "", "3 requests with an unknown outcome");
   const [conflict] = (await eu.ctl("conflicts")).conflicts;
   return { eu, us, ap, unknown, completed, conflict };
 }

@@ -39,6 +39,14 @@ export async function sign(page: Page, name = "ada", reason = "ticket 816"): Pro
 
 export const keyView = (node: Node, { tenant, key }: Request) => at(node, "keys", { tenant, key });
 
+/** The held keys of an endpoint. */
+export const heldList = (node: Node, { tenant, endpoint = "" }: Request) =>
+  at(node, "keys", { tenant, endpoint, state: "outcome_unknown" });
+
+export function resolveAllForm(node: Node, request: Request): View {
+  return after(heldList(node, request), (page) => page.getByRole("link", { name: "Resolve all that match" }).click());
+}
+
 export function resolveForm(node: Node, request: Request): View {
   return after(keyView(node, request), async (page) => {
     await page.getByRole("link", { name: "Resolve", exact: true }).click();
@@ -59,6 +67,7 @@ export function shopPages({ eu, unknown, completed }: Shop): Views {
     regions: at(eu, "regions"),
     endpoint: at(eu, "endpoints", { tenant: "acme", endpoint: "POST /v1/charges" }),
     "key-list": at(eu, "keys", { tenant: "acme" }),
+    "held-keys": heldList(eu, unknown),
     key: keyView(eu, unknown),
     "key-completed": keyView(eu, completed),
     inventory: at(eu, "governance", { report: "inventory" }),
@@ -78,6 +87,7 @@ export function shopForms({ eu, unknown, completed, conflict }: Shop): Views {
       await page.getByLabel("This cannot be undone").fill("yes");
       await sign(page);
     }),
+    "resolve-all": resolveAllForm(eu, unknown),
     "take-conflict": at(eu, "take-conflict", { id: conflict.id }),
     "close-conflict": at(eu, "close-conflict", { id: conflict.id }),
     "move-home": at(eu, "move-home", { home: "eu" }),
