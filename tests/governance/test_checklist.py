@@ -23,8 +23,8 @@ def exemption(days: int) -> str:
     return f'[policy.charges.exempt.owner]\nreason = "a reorganisation"\nuntil = {until}\n'
 
 
-def report_traffic(node: Node) -> None:
-    counts = {"with_key": 1000, "verdicts": {"executed": 990, "replayed": 10}}
+def report_traffic(node: Node, retries: str = "replayed") -> None:
+    counts = {"with_key": 1000, "verdicts": {"executed": 990, retries: 10}}
     endpoint = {"tenant": "shop", "endpoint": "POST /v1/charges", **counts}
     reporter = {"reporter": "r" * 16, "program": "test/1", "sequence": 1, "period_ms": 60_000, "last": True}
     node.post("/v1/traffic", {**reporter, "endpoints": [endpoint]})
@@ -62,6 +62,18 @@ def test_the_suggested_commands_lead_to_the_highest_level(node: Node, tmp_path: 
     for row in node.report("maturity")["tables"]["next"]["rows"]:
         follow(row)
     assert level() == "L4"
+
+
+def test_a_missing_replay_is_not_blamed_on_the_size_alone(node: Node, tmp_path: Path) -> None:
+    policies = tmp_path / "policies.toml"
+    policies.write_text(CHARGES)
+    node.run("ctl", "policy", "apply", policies, *SIGNED)
+    report_traffic(node, retries="replay-unavailable")
+    assert "erased" in rows(node)["replay"]["evidence"]
+
+    policies.write_text(CHARGES + "response.outcome_only = true\n")
+    node.run("ctl", "policy", "apply", policies, "--shorten", *SIGNED)
+    assert "too large" not in rows(node)["replay"]["evidence"]
 
 
 def test_an_exemption_of_over_a_year_is_refused_and_an_ended_one_fails(node: Node, tmp_path: Path) -> None:
