@@ -70,8 +70,21 @@ groups:
           severity: page
         annotations:
           summary: "cluster {{ $labels.cluster_id }} has forgotten committed entries"
-          description: "Forgotten keys run again, flagged. `holdfast ctl status` names the node that still has them: keep its directory."
+          description: "Unknown keys are refused or flagged. `holdfast ctl status` names the node that still has them: keep its directory."
           runbook_url: https://holdfast.example/docs/operations/outdated-data.md#forgotten-entries
+
+      - alert: HoldfastClosed
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="closed"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "cluster {{ $labels.cluster_id }} was restored, and serves no caller yet"
+          description: "Run `holdfast reconcile --seal`, and then `holdfast ctl accept-loss`."
+          runbook_url: https://holdfast.example/docs/operations/restore.md
 
       - alert: HoldfastWentBack
         expr: >-
@@ -83,7 +96,7 @@ groups:
           severity: page
         annotations:
           summary: "cluster {{ $labels.cluster_id }} may have lost data: a client has seen more of its log"
-          description: "After a start on snapshots or empty disks, lost keys run again. Stop the callers, restore, and seal."
+          description: "It was started on snapshots. `holdfast ctl status` names the stopped tenants and the next command."
           runbook_url: https://holdfast.example/docs/operations/outdated-data.md#the-whole-cluster-went-back
 
       - alert: HoldfastNotEncrypted

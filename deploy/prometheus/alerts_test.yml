@@ -436,6 +436,8 @@ tests:
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="went_back"}
         values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="closed"}
+        values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="not_encrypted"}
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="handshake_storm"}
@@ -495,8 +497,18 @@ tests:
           - exp_labels: { severity: page, cluster_id: pay }
             exp_annotations:
               summary: "cluster pay has forgotten committed entries"
-              description: "Forgotten keys run again, flagged. `holdfast ctl status` names the node that still has them: keep its directory."
+              description: "Unknown keys are refused or flagged. `holdfast ctl status` names the node that still has them: keep its directory."
               runbook_url: https://holdfast.example/docs/operations/outdated-data.md#forgotten-entries
+      - eval_time: 30s
+        alertname: HoldfastClosed
+      - eval_time: 17m
+        alertname: HoldfastClosed
+        exp_alerts:
+          - exp_labels: { severity: page, cluster_id: pay }
+            exp_annotations:
+              summary: "cluster pay was restored, and serves no caller yet"
+              description: "Run `holdfast reconcile --seal`, and then `holdfast ctl accept-loss`."
+              runbook_url: https://holdfast.example/docs/operations/restore.md
       - eval_time: 30s
         alertname: HoldfastWentBack
       - eval_time: 17m
@@ -505,7 +517,7 @@ tests:
           - exp_labels: { severity: page, cluster_id: pay }
             exp_annotations:
               summary: "cluster pay may have lost data: a client has seen more of its log"
-              description: "After a start on snapshots or empty disks, lost keys run again. Stop the callers, restore, and seal."
+              description: "It was started on snapshots. `holdfast ctl status` names the stopped tenants and the next command."
               runbook_url: https://holdfast.example/docs/operations/outdated-data.md#the-whole-cluster-went-back
       - eval_time: 30s
         alertname: HoldfastNotEncrypted

@@ -23,6 +23,7 @@ use crate::rules::cluster_config::state::AllowedTenants;
 use crate::rules::policy::Severity;
 use crate::serving::api::AuthMode;
 use crate::serving::console::ConsoleMode;
+use crate::storage::store;
 
 /// Flags of `holdfast dev`.
 #[derive(Debug, clap::Args)]
@@ -116,7 +117,6 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         ..Settings::default()
     };
     let mut resolved = data.resolve(settings)?;
-    resolved.process.is_dev = true;
     resolved.process.traces = dev.traces.settings()?;
     telemetry::init(resolved.log, resolved.log_format).map_err(anyhow::Error::new)?;
     let has_console = resolved.node.console != ConsoleMode::Off;
@@ -209,6 +209,7 @@ impl DevData {
             Some(path) => (path, None),
             None => TemporaryDir::create().map(|dir| (dir.0.clone(), Some(dir)))?,
         };
+        store::require_no_foreign_files(&path).map_err(|why| CommandError::usage(anyhow::anyhow!(why)))?;
         Ok(Self { path, temporary })
     }
 

@@ -83,7 +83,7 @@ async fn run(
         health.set_busy_with(Some("starting"));
     }
     let shutdown_limit = process.linger + settings.drain + SHUTDOWN_MARGIN;
-    let starting = Node::start_as(settings, &health, process.is_dev);
+    let starting = Node::start(settings, &health);
     let Some(node) = signals.unless_signaled(starting).await else { return Ok(Exit::Ok) };
     let node = node.map_err(node_start_error)?;
     let exporter =

@@ -47,8 +47,8 @@ Examples:
   holdfast restore --from holdfast.tar --data-dir /var/lib/holdfast --gone 2,3 --reason 'all disks are gone, incident 41'
   holdfast restore --data-dir /var/lib/holdfast --gone 1,2 --reason 'the disks of 1 and 2 are gone, incident 41'
 
-Without --from, work on a copy of the directory. Grants that are not in it are lost, so keys from before the restore are \
-granted with a warning of a possible duplicate. Of a multi-region cluster, only the region of this node remains. docs/operations/restore.md describes \
+Without --from, work on a copy of the directory. Grants that are not in it are lost, so the restored cluster serves no caller \
+until `holdfast ctl accept-loss`. It has this program's version of a cluster. Of a multi-region cluster, only the region of this node remains. docs/operations/restore.md describes \
 what to do before and after.")]
 pub(crate) struct Restore {
     /// Data directory: a copy, or the one that is left. No process may be using it. With --from, a new or empty one
@@ -209,9 +209,9 @@ fn restart(
     }
     let begun = remains.restore(retention.ms(), signature).map_err(node_start_error)?;
     output::emit(&format!(
-        "the region is restored and begins epoch {}, with node {me} as its only node: start it as before\n\
-         keys from before the restore are granted with a warning of a possible duplicate until {}\n\
-         before callers return, run `holdfast reconcile --seal`, or requests since the backup can run again\n\
+        "the region is restored and begins epoch {}, with node {me} as its only node: start it\n\
+         it serves no caller until you have run `holdfast reconcile --seal` and then `holdfast ctl accept-loss`\n\
+         after that, keys from before the restore are granted with a warning of a possible duplicate until {}\n\
          a former node that is stopped, starting or cut off cannot be found: disable every former node for good, or both \
          sides can grant a key without a warning\n",
         begun.epoch,

@@ -10,6 +10,7 @@ use crate::cli::output;
 use crate::cli::settings::resolve::ResolvedSettings;
 use crate::cli::settings::{Settings, validate};
 use crate::node::settings::{ClusterSource, NodeSettings};
+use crate::storage::store;
 
 /// Flags of `holdfast server`.
 #[derive(Debug, clap::Args)]
@@ -46,6 +47,7 @@ pub(crate) fn run(server: Server) -> Result<Exit, CommandError> {
     let checked = validate::check(server.settings, server.config.as_deref());
     let ResolvedSettings { node, process, log, log_format } =
         checked.map_err(|mistakes| CommandError::invalid_settings(&mistakes))?;
+    store::require_no_foreign_files(&node.data_dir).map_err(|why| CommandError::usage(anyhow::anyhow!(why)))?;
     let warnings: Vec<String> = node.issuers.iter().flat_map(|issuer| issuer.warnings()).collect();
     if server.check {
         for warning in &warnings {

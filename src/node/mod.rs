@@ -36,6 +36,7 @@ mod rejoin;
 pub mod restore;
 mod runs;
 pub mod settings;
+mod stopped_tenants;
 mod upgrade;
 mod verdict_watch;
 
@@ -170,11 +171,6 @@ impl Node {
     /// If the data directory cannot be opened or belongs to another node, an address is in use, or the region refuses
     /// the node.
     pub async fn start(settings: NodeSettings, health: &NodeHealth) -> Result<Self, NodeError> {
-        Self::start_as(settings, health, false).await
-    }
-
-    /// The same. `is_dev`: the store may be emptied on purpose, so clients that have seen more are no sign of a loss.
-    pub(crate) async fn start_as(settings: NodeSettings, health: &NodeHealth, is_dev: bool) -> Result<Self, NodeError> {
         let found = store::read_identity(&settings.data_dir)?;
         let configured = settings.node_id;
         let settings = rejoin::returning_settings(&settings, found.as_ref(), health).await.unwrap_or(settings);
@@ -201,9 +197,6 @@ impl Node {
         let peers = Arc::clone(cluster.peers());
         let region = Region::start(region_settings, Arc::clone(&store), &handle, peers, &mut tasks).await?;
         drop(handle);
-        if is_dev {
-            region.keys().clients_ahead.turn_off();
-        }
         // Before peers and probes see the groups run: a caller who has learned that from them must not be refused.
         let (address, listener) = (client_port.address, client_port.listen()?);
         tasks.spawn(run.clone().watch(Arc::clone(&region)).boxed());
@@ -213,6 +206,7 @@ impl Node {
         let router = Router::new(Arc::clone(&region), Arc::clone(cluster.peers()));
         let refused = start_tasks(&cluster, &router, &store, &settings, new, &mut tasks);
         tasks.spawn(reinstatement::audit(run.clone(), router.clone()).boxed());
+        tasks.spawn(stopped_tenants::record(router.clone()).boxed());
         if configured != settings.node_id {
             tasks.spawn(rejoin::take_vote(Arc::clone(&cluster), configured).boxed());
         }

@@ -3,6 +3,7 @@
 //!
 //! Entries that are missing in the directory are unknown from then on, which never counts as "not granted": every home
 //! continues in a new epoch, and older keys are granted with `possible_duplicate` (docs/internals/adr/0018-restore.md).
+//! Callers get that far only after an operator has accepted the loss.
 //! The directory gets a new name, so that former members do not accept its node if they return.
 //!
 //! The operator has to know that the other nodes are gone. They are recorded as gone, so that one that returns is noticed.
@@ -19,6 +20,7 @@ use crate::node::identity::random_name;
 use crate::node::{NodeError, partitions, upgrade};
 use crate::rules::cluster_config::audit::AuditAction;
 use crate::rules::cluster_config::erasures::ErasureList;
+use crate::rules::cluster_config::losses::LossChange;
 use crate::rules::cluster_config::protection::{KeySelection, ProtectionChange, RootKeyId, Stage};
 use crate::rules::cluster_config::regions::{RegionChange, RegionEntry, RegionState, Regions, is_created};
 use crate::rules::cluster_config::version::ClusterVersion;
@@ -277,15 +279,15 @@ impl RestoreSource {
         };
         let target =
             format!("every epoch before {epoch}: the region was restored from the data of node {}", self.node_id());
-        let mut changes = vec![ConfigChange::Note { action: AuditAction::DeclareLost, target }];
+        let mut changes = vec![
+            ConfigChange::Note { action: AuditAction::DeclareLost, target },
+            // Older versions of the cluster lack the next operations. No other node is left that could refuse the upgrade.
+            ConfigChange::SetVersion(ClusterVersion::NEWEST),
+            ConfigChange::Loss(LossChange::Close { at }),
+        ];
         if self.has_other_regions() {
-            // Older versions of the cluster lack these operations. No other node is left that could refuse the upgrade.
-            changes.push(ConfigChange::SetVersion(ClusterVersion::NEWEST));
             let (name, made) = (self.region.clone(), self.regions_of_members());
             changes.push(ConfigChange::ChangeRegion { name, change: RegionChange::Survive, made });
-        } else if !self.to_erase.is_empty() && !self.config.version.has_data_protection() {
-            // The cluster had this version when it erased.
-            changes.push(ConfigChange::SetVersion(ClusterVersion::DATA_PROTECTION));
         }
         let erase = |keys: &KeySelection| ConfigChange::Protection(ProtectionChange::Erase { keys: keys.clone(), at });
         changes.extend(self.to_erase.iter().map(erase));

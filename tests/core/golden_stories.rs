@@ -38,6 +38,7 @@ fn commands_keep_the_bytes_of_requests_causes_and_corrections() {
     let mut told = full_batch();
     for operation in &mut told.operations {
         let LogOperation::Key(on_key) = operation else { continue };
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other command has a part of a story")]
         match &mut on_key.command.kind {
             CommandKind::Reserve(reserve) => reserve.request = Some(story(Ending::Open).request),
             CommandKind::Complete(complete) => complete.failure = Some("status 500".into()),

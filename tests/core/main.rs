@@ -18,6 +18,7 @@ mod coverage;
 mod golden_bytes;
 mod golden_clock_jumps;
 mod golden_ended;
+mod golden_losses;
 mod golden_protection;
 mod golden_registration;
 mod golden_runs;

@@ -174,7 +174,6 @@ REFUSED: list[tuple[Mapping[str, object], str]] = [
     ({"restore": {"node": 2}, "cluster": {"create": True}}, "starts a restored node alone"),
     ({"restore": {"node": 2}, "join": ["a:7401"], "firstNodeId": 4}, "omit restore"),
     ({"restore": {"node": 2}, "image": {"tag": "0.9.0"}}, "with a newer image"),
-    ({"restore": {"node": 2}, "insecure": True}, "would prune the backups of the lost cluster"),
     ({"gateway": {"config": ""}}, "set gateway.config"),
     ({"gateway": {"tokenSecret": ""}}, "set gateway.tokenSecret"),
     ({"gateway": {"tlsSecret": ""}}, "set gateway.tlsSecret"),

@@ -21,12 +21,14 @@ def back_up(shop: Shop) -> Path:
 def restore(
     shop: Shop, processes: Processes, backup: Path, severity: str = "critical", env: Mapping[str, str] | None = None
 ) -> Shop:
-    """Kills the node, and starts another from the backup."""
+    """Kills the node, starts another from the backup, and admits callers."""
     shop.node.process.kill()
     program, data = shop.node.program, shop.folder / "restored"
     flags = ["--from", backup, "--data-dir", data, "--retention", "7d", *SIGNED]
     run([program, "restore", *flags], env=env, seconds=1_800)
-    return Shop(start_node(program, processes, data, "--severity", severity, env=env), shop.folder)
+    node = start_node(program, processes, data, "--severity", severity, env=env)
+    node.run("ctl", "accept-loss", "--yes", *SIGNED)
+    return Shop(node, shop.folder)
 
 
 def start_gateway(node: Node, processes: Processes, folder: Path, routes: str) -> int:

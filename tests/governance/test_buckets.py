@@ -89,7 +89,9 @@ class Site:
         self.node.process.kill()
         data = self.folder / "restored"
         self.run("restore", "--from", backup, "--data-dir", data, "--retention", "7d", *SIGNED)
-        return Shop(start_node(self.node.program, self.processes, data), self.folder)
+        node = start_node(self.node.program, self.processes, data)
+        node.run("ctl", "accept-loss", "--yes", *SIGNED)
+        return Shop(node, self.folder)
 
 
 @pytest.fixture
@@ -194,6 +196,36 @@ def test_a_complete_backup_can_be_read(site: Site, provider: Provider, fault: st
     assert "earlier backups cannot be restored" in second.stderr
 
 
+@pytest.mark.parametrize(
+    ("method", "status", "text"),
+    [
+        ("PUT", 400, "<Error><Code>RequestTimeout</Code><Message>Idle connection</Message></Error>"),
+        (
+            "POST",
+            200,
+            "<DeleteResult><Error><Key>k</Key><Code>InternalError</Code><Message>Again</Message></Error></DeleteResult>",
+        ),
+    ],
+)
+def test_a_passing_failure_without_a_5xx_is_retried(
+    site: Site, provider: Provider, method: str, status: int, text: str
+) -> None:
+    site.order("first")
+    site.back_up()
+    failures = [(status, text)]
+
+    def refusal(request: BaseHTTPRequestHandler) -> tuple[int, str] | None:
+        answer = failures.pop() if failures and request.command == method else None
+        # S3 names the object that it has not deleted, here that of the first backup.
+        return answer and (answer[0], answer[1].replace("<Key>k<", f"<Key>{first}<"))
+
+    (first,) = (name for name in site.objects() if name.endswith(".json") and "holdfast-2" in name)
+    provider.refusal = refusal
+    second = run([site.node.program, *site.command()], env=site.s3.environment(provider.port))
+    assert (failures, "retrying for up to" in second.stderr) == ([], True), second.stderr
+    assert first not in site.objects()
+
+
 def test_object_lock_works_with_the_variable_that_the_error_names(site: Site, provider: Provider) -> None:
     text = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock parameters"
     provider.refusal = lambda request: (
@@ -263,6 +295,7 @@ def test_the_data_of_an_old_backup_tells_a_restored_cluster_from_an_empty_one(
     if is_restored:
         site.run("restore", "--from", older, "--data-dir", tmp_path / "next", *SIGNED)
     node = start_server(holdfast, processes, tmp_path / "next")
+    node.run("ctl", "accept-loss", "--yes", *SIGNED)
     for _ in range(rotations):
         node.run("ctl", "rotate-cluster-key", "--end-running", *SIGNED)
     newest = back_up_without_origin(replace(site, node=node), "after")

@@ -132,6 +132,7 @@ async fn a_backup_under_load_has_every_acknowledged_response() -> anyhow::Result
         let from = file.display().to_string();
         restore(&data_dir, &["--from", &from]).await?;
         let restored = NodeCommand::new(&data_dir).run().await?;
+        crate::restore::accept_loss(restored.address()).await?;
         acknowledged_keys::expect_all(restored.address(), before).await?;
         restored.stop().await?;
     }
@@ -279,6 +280,7 @@ async fn a_follower_catches_up_before_a_backup() -> anyhow::Result<()> {
         restore(&data_dir, &["--from", &file, "--gone", "1,2"]).await?;
         cluster.start(3)?;
         cluster.until_serving(SERVING_DEADLINE).await?;
+        crate::restore::accept_loss(cluster.addresses(3)?.api).await?;
         acknowledged_keys::expect_all(cluster.addresses(3)?.api, &known).await
     })
     .await

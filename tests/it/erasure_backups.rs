@@ -116,6 +116,7 @@ async fn a_restore_repeats_the_erasures_of_a_list_and_warns_without_one() -> any
     fs::write(&list, saved)?;
     ensure!(restore(place.data(), &["--erasures", &list]).await?.contains("repeated: 2"));
     let node = scrubbing(&place, "")?.run().await?;
+    crate::restore::accept_loss(node.address()).await?;
     let client = &Client::grpc(node.address())?;
     for erased in [&single, &scoped, &earlier] {
         ensure!(!erased.is_replayed(client).await?, "{} is back", erased.key);
@@ -160,6 +161,7 @@ async fn a_restore_finds_the_erasures_of_later_backups() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     restore(place.data(), &["--from", &first.file]).await?;
     let node = scrubbing(&place, "")?.run().await?;
+    crate::restore::accept_loss(node.address()).await?;
     ensure!(!erased.is_replayed(&Client::grpc(node.address())?).await?, "the response is back");
     until_done(node.address(), 1).await?;
     node.stop().await?;

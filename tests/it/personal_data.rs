@@ -95,6 +95,7 @@ async fn a_root_key_is_used_required_replaced_and_lost() -> anyhow::Result<()> {
 
     restore(elsewhere.data(), &["--from", &backup.to_string_lossy()]).await?;
     let node = server(&elsewhere, "")?.flag("--root-key-command", format!("echo {}", root_key('a'))).run().await?;
+    crate::restore::accept_loss(node.address()).await?;
     ensure!(done.is_replayed(&Client::grpc(node.address())?).await?);
     node.stop().await?;
 

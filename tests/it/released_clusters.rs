@@ -98,6 +98,7 @@ async fn a_backup_of_0_9_0_is_restored() -> anyhow::Result<()> {
     let restored = restore.arg("--data-dir").arg(place.data()).output()?;
     ensure!(restored.status.success(), "{restored:?}");
     let node = place.start().run().await?;
+    crate::restore::accept_loss(node.address()).await?;
     check_keys(node.address(), "").await?;
     ensure!(reserve(node.address(), "later-done-0").await?["possible_duplicate"] == true);
     node.stop().await

@@ -1,6 +1,7 @@
 //! Restores a region from one data directory: it has all records of that directory, and grants of keys that it does not
 //! know are flagged.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -21,7 +22,7 @@ use crate::cluster::{self, ClusterConfig, SERVING_DEADLINE};
 use crate::harness::{self, Node, NodeCommand, TestFolder};
 use crate::health_port::check_waiting;
 use crate::http;
-use crate::key_calls::{ReserveCall, complete, fencing};
+use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall, complete, fencing};
 use crate::machine_faults::{self, Requirement};
 use crate::members::{MemberRole, ctl_until_done, until_member};
 use crate::netns::Network;
@@ -37,6 +38,13 @@ pub(crate) async fn restore(data_dir: &Path, words: &[&str]) -> anyhow::Result<S
     let text = format!("{}{}", String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     ensure!(run.status.success(), "it ended with {}: {text}", run.status);
     Ok(text)
+}
+
+/// Admits callers to the cluster of a node, once that can decide.
+pub(crate) async fn accept_loss(address: SocketAddr) -> anyhow::Result<()> {
+    let request = api::AcceptLossRequest { signature: policies::signature(), dry_run: false };
+    let accept = async || Ok(client::admin(address)?.accept_loss(request.clone()).await.ok().map(drop));
+    harness::until("the loss is accepted", AGREEMENT_TIMEOUT, accept).await
 }
 
 /// Returns the message with which it refuses.
@@ -106,6 +114,7 @@ async fn a_node_is_restored_from_a_backup_twice() -> anyhow::Result<()> {
         ensure!(output.contains("disable every former node for good"), "{output}");
         ensure!(output.contains("with node 1 as its only node"), "{output}");
         node = NodeCommand::new(&data_dir).run().await?;
+        accept_loss(node.address()).await?;
         let client = Client::grpc(node.address())?;
         ensure!(ReserveCall::new("known", 2).replayed(&client).await? == answer, "it was in the backup");
         let next = ReserveCall::new("gone", 2).granted(&client).await?;
@@ -126,6 +135,7 @@ async fn a_node_whose_restore_was_broken_off_does_not_start_before_it_is_repeate
     ensure!(refused.output.contains("run `holdfast restore` again"), "{}", refused.output);
     restore(place.data(), &[]).await?;
     let node = place.start().run().await?;
+    accept_loss(node.address()).await?;
     let next = ReserveCall::new("any", 1).granted(&Client::grpc(node.address())?).await?;
     ensure!(next.possible_duplicate, "it may be forgotten: {next:?}");
     node.stop().await
@@ -201,6 +211,7 @@ async fn a_region_is_restored_from_a_learner() -> anyhow::Result<()> {
         cluster.start(4)?;
         cluster.until_serving(SERVING_DEADLINE).await?;
 
+        accept_loss(cluster.addresses(4)?.api).await?;
         let client = &Client::grpc(cluster.addresses(4)?.api)?;
         ensure!(ReserveCall::new("known", 2).replayed(client).await? == answer, "the node has the key");
         let next = ReserveCall::new("gone", 2).granted(client).await?;
@@ -240,15 +251,17 @@ async fn a_cluster_that_gets_its_second_region_is_not_restored() -> anyhow::Resu
     Ok(())
 }
 
-/// Other regions would not learn which keys it may have forgotten.
+/// An older one could not be closed, and other regions would not learn which keys it may have forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_cluster_of_an_older_version_gets_no_other_region() -> anyhow::Result<()> {
+async fn a_restored_cluster_has_the_newest_version() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     place.start().flag("--initial-version", 11).run().await?.stop().await?;
     restore(place.data(), &[]).await?;
     let node = place.start().run().await?;
-    let Err(alone) = add_region(&node).await else { bail!("another region was accepted") };
-    ensure!(alone.to_string().contains("upgrade finish"), "{alone:#}");
+    let outcome = ReserveCall::new("any", 1).outcome(&Client::grpc(node.address())?).await?;
+    ensure!(matches!(outcome, Outcome::InDoubt(_)), "{outcome:?}");
+    accept_loss(node.address()).await?;
+    add_region(&node).await?;
     node.stop().await
 }
 
@@ -272,6 +285,7 @@ async fn three_regions_are_restored_from_the_backup_of_one_node() -> anyhow::Res
         ensure!(unconfirmed.contains("--gone 1,3") && unconfirmed.contains("removes all others"), "{unconfirmed}");
         restore(&cluster.data_dir(2), &["--gone", "1,3"]).await?;
         cluster.start(2)?;
+        accept_loss(us).await?;
         for home in REGIONS {
             until_granted(cluster, 2, home).await?;
         }
@@ -344,19 +358,37 @@ async fn a_restore_flags_for_any_severity_and_refuses_data_of_a_later_program() 
     Ok(())
 }
 
-/// Tests empty their store while its clients keep running.
+/// Such as that of yesterday, or one that a test has emptied while its clients keep running.
 #[tokio::test]
-async fn a_client_that_has_seen_more_is_flagged_by_a_server_and_not_in_development() -> anyhow::Result<()> {
-    for is_server in [true, false] {
+async fn a_client_that_remembers_another_cluster_stops_nothing() -> anyhow::Result<()> {
+    let mut remembered = vec![1_000, u64::MAX];
+    for _ in 0..3 {
         let place = TestFolder::new()?;
-        let node = if is_server { place.start().server() } else { place.start() }.run().await?;
-        let request = api::ReserveRequest { seen: Some(1_000), ..ReserveCall::new("order", 1).message() };
-        let outcome = Client::grpc(node.address())?.reserve(request).await.map(|response| response.outcome);
-        ensure!(
-            matches!(&outcome, Ok(Some(Outcome::Granted(grant))) if grant.possible_duplicate == is_server),
-            "{outcome:?}"
-        );
+        let node = place.start().server().critical().run().await?;
+        for seen in remembered.clone() {
+            let request =
+                api::ReserveRequest { seen: Some(seen), ..ReserveCall::new(&format!("k{seen}"), 1).message() };
+            let response = Client::grpc(node.address())?.reserve(request).await.ok().context("no response")?;
+            ensure!(
+                matches!(&response.outcome, Some(Outcome::Granted(grant)) if !grant.possible_duplicate),
+                "{response:?}"
+            );
+            remembered.extend(response.epoch.map(|epoch| epoch.position).filter(|_| seen == 1_000));
+        }
         node.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_parent_of_a_data_directory_gets_no_store() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    place.start().run().await?.stop().await?;
+    let (logs, mode) = (TestFolder::new()?, || Ok::<_, std::io::Error>(place.root().metadata()?.permissions()));
+    let (before, parent) = (mode()?, || NodeCommand::new(place.root()).logs_in(logs.root()));
+    for command in [parent(), parent().server()] {
+        let refused = command.try_run().await?.err().context("it starts empty")?;
+        ensure!(refused.output.contains("has other files") && mode()? == before, "{}", refused.output);
     }
     Ok(())
 }

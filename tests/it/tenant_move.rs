@@ -238,6 +238,7 @@ async fn a_restored_cluster_hands_no_tenant_over() -> anyhow::Result<()> {
     source.stop().await?;
     restore(places[0].data(), &[]).await?;
     let source = cluster(&places[0]).await?;
+    crate::restore::accept_loss(source.address()).await?;
     begin(&source, &target).await?;
     move_tenant(&source, &target, "--finish", "the cluster was restored").await?;
     ensure!(!ctl(&source, "tenant list", 0)?.contains("secondary"), "the refusal has stopped its callers");

@@ -44,11 +44,6 @@
 {{- if and $.Release.IsInstall (regexMatch `^v?0\.[1-9]\b` ($values.image.tag | default "")) }}
 {{- fail "a program before 0.10.0 serves callers before the lost keys are sealed: run the restore and the node with a newer image" }}
 {{- end }}
-{{- /* A closed cluster refuses the job's token. Where no token is required, nothing stops the job. */}}
-{{- $requiresTokens := eq (dig "auth" (ternary "off" "require" $values.insecure) $values.settings) "require" }}
-{{- if and $.Release.IsInstall $values.backup.enabled (not $requiresTokens) }}
-{{- fail "the backup job would prune the backups of the lost cluster: set backup.enabled=false, and enable it in an upgrade after `holdfast ctl accept-loss`" }}
-{{- end }}
 {{- /* Only this address keeps callers from a node that 0.9.0 has restored, and the upgrade would replace it. */}}
 {{- if contains `listen = "127.0.0.1:7400"` (lookup "v1" "ConfigMap" $.Release.Namespace $name | dig "data" "node.toml" "") }}
 {{- fail "this upgrade would admit callers before the lost keys are sealed: finish the restore with the chart of 0.9.0, up to restore.sealed=true" }}

@@ -243,7 +243,7 @@ fn warn_of_unrelated(backups: &[String]) {
     let Some(newest) = backups.last() else { return };
     output::emit_stderr(&format!(
         "holdfast: warning: the backups of another cluster with the same id stay ({}, the newest is {newest}). If this \
-         cluster has started empty in its place, it grants that cluster's keys again: stop the callers and restore. \
+         cluster has started empty or on an older snapshot, it grants their keys again: stop the callers and restore. \
          Otherwise delete those backups (docs/operations/backups.md#another-cluster-with-the-same-id)",
         backups.len()
     ));

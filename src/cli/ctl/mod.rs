@@ -1,5 +1,6 @@
 //! `holdfast ctl`: commands for operators, which query or change a running node, or check files.
 
+mod accept_loss;
 pub(in crate::cli) mod actor_args;
 pub(in crate::cli) mod audit;
 mod backup;
@@ -119,6 +120,8 @@ enum NodeCommand {
     Streams,
     /// Count or list the keys that an unreachable region may have granted; exits with 1 until it returns or is declared lost
     Doubt(doubt::Doubt),
+    /// Admit callers after a restore, or after the cluster has found that it was started on older data
+    AcceptLoss(accept_loss::AcceptLoss),
     /// Show the open conflicts; exits with 1 if there are any.
     ///
     /// A conflict is an execution of a key, certain or possible, beside the one whose response all retries get. A
@@ -202,6 +205,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Homes => homes::show(&node, output).await,
         NodeCommand::Streams => streams::show(&node, output).await,
         NodeCommand::Doubt(flags) => doubt::show(&node, output, flags).await,
+        NodeCommand::AcceptLoss(flags) => accept_loss::run(&node, output, flags).await,
         NodeCommand::Conflicts => conflicts::list(&node, output).await,
         NodeCommand::Conflict(conflict) => conflicts::take_or_close(&node, output, conflict).await,
         NodeCommand::Home(home) => homes::run(&node, output, home).await,

@@ -98,7 +98,8 @@ fn describe(selection: &Selection, template: &v1::ResolveRequest) -> String {
     lines.join("\n")
 }
 
-fn confirm() -> Result<(), CommandError> {
+/// Asks in a terminal.
+pub(super) fn confirm() -> Result<(), CommandError> {
     let mut answer = String::new();
     if std::io::stdin().is_terminal() {
         output::emit_stderr("Type yes to record it:");

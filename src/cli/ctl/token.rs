@@ -190,7 +190,7 @@ async fn unknown_tenants(node: &NodeConnection, mut tenants: Vec<String>) -> Vec
     tenants
 }
 
-async fn list(node: &NodeConnection) -> Result<Vec<v1::Credential>, CommandError> {
+pub(super) async fn list(node: &NodeConnection) -> Result<Vec<v1::Credential>, CommandError> {
     let mut all: Vec<v1::Credential> = Vec::new();
     loop {
         let after = all.last().map(|last| last.name.clone()).unwrap_or_default();

@@ -361,6 +361,11 @@ impl Admin for FakeAdmin {
         }
     }
 
+    async fn accept_loss(&self, request: Request<v1::AcceptLossRequest>) -> RpcResult<v1::AcceptLossResponse> {
+        require_signature(request.get_ref().signature.as_ref())?;
+        Ok(Response::new(v1::AcceptLossResponse::default()))
+    }
+
     async fn set_failover(&self, request: Request<v1::SetFailoverRequest>) -> RpcResult<v1::SetFailoverResponse> {
         require_signature(request.get_ref().signature.as_ref())?;
         Ok(Response::new(v1::SetFailoverResponse {}))

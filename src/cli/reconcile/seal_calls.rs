@@ -10,9 +10,8 @@ use crate::cli::exit::CommandError;
 use crate::reports::reconciliation::effects::Response;
 use crate::reports::reconciliation::record::Grant;
 use crate::reports::reconciliation::sealing::Standing;
+use crate::rules::cluster_config::losses::SEAL_NONCE;
 
-/// The same in every run, so that a run gets the grants of a killed one without waiting for their leases.
-const NONCE: &[u8] = b"reconcile --seal";
 /// Pages of the list that are searched for an example of a key. Each reads a bounded number of records.
 const EXAMPLE_PAGES: usize = 4;
 const BOUND: &str = "it is bound to a request: it was released with a checkpoint, or a caller has just retried it";
@@ -55,7 +54,7 @@ pub(super) async fn look_up(store: &Store, key: &str) -> Result<Standing, Setbac
 /// Reserves a key with the fingerprint of a seal, and returns the token. `None` if no retry can run anyway.
 pub(super) async fn reserve(store: &Store, key: &str, lease_ms: u32) -> Result<Option<String>, Setback> {
     use v1::reserve_response::Outcome;
-    let request = v1::ReserveRequest { nonce: NONCE.into(), lease_ms: Some(lease_ms), ..store.seal_request(key) };
+    let request = v1::ReserveRequest { nonce: SEAL_NONCE.into(), lease_ms: Some(lease_ms), ..store.seal_request(key) };
     let reserved = match store.node.reservations().reserve(request).await {
         Err(status) if error_code(&status) == "request-not-comparable" => {
             return Err(Setback::Refused(BOUND.to_owned()));
@@ -81,7 +80,7 @@ pub(super) async fn claim(store: &Store, key: &str, actor: &str) -> Result<Strin
         tenant: store.tenant.clone(),
         key: key.to_owned(),
         worker: actor.to_owned(),
-        nonce: NONCE.into(),
+        nonce: SEAL_NONCE.into(),
         lease_ms: Some(limits::BULK_SEAL_LEASE_MS),
         include_released: false,
     };

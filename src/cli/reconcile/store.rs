@@ -19,6 +19,7 @@ use crate::reports::reconciliation::effects::Response;
 use crate::reports::reconciliation::record::{Found, Grant, KeyRecord};
 use crate::reports::reconciliation::sealing::MARKER_PREFIX;
 use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
+use crate::rules::cluster_config::losses::RECONCILE_CLIENT;
 use crate::rules::reservation::record::RecordState;
 
 /// The pause before a call is repeated that the node could not serve.
@@ -224,7 +225,7 @@ impl Store {
             key: key.to_owned(),
             endpoint: self.endpoint.clone(),
             fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(SEAL_FINGERPRINT.into())) }),
-            client_version: concat!("holdfast-reconcile/", env!("CARGO_PKG_VERSION")).to_owned(),
+            client_version: [RECONCILE_CLIENT, env!("CARGO_PKG_VERSION")].concat(),
             lease_ms: Some(limits::SEAL_LEASE_MS),
             ..v1::ReserveRequest::default()
         }

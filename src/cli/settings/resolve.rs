@@ -50,8 +50,6 @@ pub(crate) struct ProcessSettings {
     pub(crate) traces: Option<TraceSettings>,
     /// The command that provides the node's root keys. The process runs it once its health port responds.
     pub(crate) root_key_command: Option<RootKeyCommand>,
-    /// Whether the process is `holdfast dev`.
-    pub(crate) is_dev: bool,
 }
 
 /// A setting is invalid, or two settings contradict each other.
@@ -150,7 +148,6 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
             linger,
             traces,
             root_key_command: settings.root_key_command.map(RootKeyCommand::new),
-            is_dev: false,
         },
         log: parsed("log", settings.log)?,
         log_format: parsed("log_format", settings.log_format)?,

@@ -180,7 +180,7 @@ impl RunTracker {
         if seen.is_some_and(|seen| !continues(&theirs.runs, seen)) {
             return Err(if theirs.refused { RunMismatch::PeerRefused } else { RunMismatch::PeerOutdated });
         }
-        if let Some(mark) = theirs.seen.filter(|mark| lacks(&state.runs, self.log_end.get(), *mark)) {
+        if let Some(mark) = theirs.seen.filter(|mark| mark.is_missing_in(&state.runs, self.log_end.get())) {
             self.refuse(format!(
                 "this data directory is an older copy, or another copy of it was started: node {node_id} has seen run {} \
                  of this node up to log position {}, and the directory lacks that. Keys that were granted from an older \
@@ -406,16 +406,7 @@ fn last_mark(runs: &[Run], log_end: u64) -> Option<RunMark> {
 /// has seen the mark. The last run has no known end, because the messages of one run overtake each other.
 fn continues(runs: &[Run], mark: RunMark) -> bool {
     let is_omitted = runs.len() < limits::MAX_RUNS && runs.first().is_some_and(|first| first.number > mark.number);
-    !is_omitted && !lacks(runs, u64::MAX, mark)
-}
-
-/// Whether a directory with these runs and this end of its log has never been at `mark`. `false` if the mark is older
-/// than all of the runs, since nothing shows it then.
-fn lacks(runs: &[Run], log_end: u64, mark: RunMark) -> bool {
-    let mut since = runs.iter().skip_while(|run| run.number < mark.number);
-    let Some(run) = since.next() else { return true };
-    let run_end = since.next().map_or(log_end, |next| next.log_start);
-    run.number == mark.number && (run.id != mark.id || run_end < mark.log_end)
+    !is_omitted && !mark.is_missing_in(runs, u64::MAX)
 }
 
 #[cfg(test)]

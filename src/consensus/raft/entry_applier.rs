@@ -92,9 +92,12 @@ impl EntryApplier {
         }
         let applied = self.machine.state().applied;
         if let Some(applied) = applied {
-            let store = self.machine.reader().store();
-            let pending = (!self.log.is_synced(applied.index)).then(|| store.expect_sync(applied.index));
-            self.log.after_sync(self.needs_commit_mark().then_some(applied), pending).await?;
+            if !self.log.is_synced(applied.index) {
+                self.machine.reader().store().expect_sync(applied.index);
+            }
+            if self.needs_commit_mark() {
+                self.log.mark_committed(applied).await?;
+            }
         }
         self.machine.write().map_err(io::Error::other)?;
         let is_proposed_here = replies.last().is_some_and(|(responder, _)| responder.is_some());

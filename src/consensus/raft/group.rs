@@ -173,7 +173,7 @@ impl Group {
     ) -> Result<Self, StoreError> {
         let tasks = || tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let stored_bounds = LogBounds::read(id, &log.store)?;
-        let log = GroupLog::open(id, log)?;
+        let log = GroupLog::open(id, log, store.synced_log_end().clone())?;
         let was_clean = store.was_clean();
         let boundaries = peers.runs().term_boundaries.clone();
         // Before the group, which may have gigabytes of its log to apply again.
@@ -312,6 +312,11 @@ impl Group {
     #[must_use]
     pub fn position(&self) -> u64 {
         self.state().position()
+    }
+
+    /// The mark in the position of an entry, if it is among the first that were applied since the start.
+    pub(crate) fn early_mark(&self, index: u64) -> Option<u8> {
+        self.applied.early_marks.get(index)
     }
 
     /// The index of the last entry in this node's log. Unlike that of [`Group::progress`], it is never outdated.

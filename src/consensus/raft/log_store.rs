@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use crate::base::ids::GroupId;
 use crate::base::telemetry::traces::{Span, SpanKind};
@@ -29,7 +29,7 @@ use crate::consensus::raft::types::{
 use crate::consensus::state_machine::require_invariant;
 use crate::rules::reservation::invariants::Invariant;
 use crate::storage::codec::{self, pb};
-use crate::storage::store::{LogArchive, LogStore, PendingSync, StoreError};
+use crate::storage::store::{LogArchive, LogStore, StoreError, SyncedLogEnd};
 
 /// Maximum bytes of entries that one limited read returns: a message to a follower must stay below the transport's
 /// limit.
@@ -61,8 +61,8 @@ struct LogTail {
     /// Consecutive entries. The last one is the last of the log.
     entries: VecDeque<CachedEntry>,
     bytes: usize,
-    /// All entries before this index are on the disk.
-    durable: u64,
+    /// It changes only while the tail is locked, unless it fails.
+    synced: SyncedLogEnd,
     /// All entries before this index are applied.
     applied: u64,
     vote: Option<Vote>,
@@ -95,7 +95,7 @@ impl LogTail {
 
     fn evict(&mut self) {
         while self.bytes > limits::LOG_TAIL_BYTES {
-            let droppable = self.durable.min(self.applied);
+            let droppable = self.synced.get().unwrap_or_default().min(self.applied);
             match self.entries.front() {
                 Some(cached) if cached.id.index < droppable => {}
                 Some(_) | None => return,
@@ -184,29 +184,28 @@ pub(super) struct GroupLog {
     group: GroupId,
     log: LogHandle,
     tail: Arc<Mutex<LogTail>>,
-    /// Notified when more of the log is on the disk, or when a write failed.
-    synced_notify: Arc<Notify>,
     pub(super) archive: Arc<LogArchive>,
     /// Held from the request of a purge until the disk has it, so that its last purged entry never goes back.
     pub(super) purging: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl GroupLog {
-    /// Reads the state of the log from the disk.
-    pub(super) fn open(group: GroupId, log: LogHandle) -> Result<Self, StoreError> {
+    /// Reads the state of the log from the disk, and keeps `synced` up to date.
+    pub(super) fn open(group: GroupId, log: LogHandle, synced: SyncedLogEnd) -> Result<Self, StoreError> {
         let store: &LogStore = &log.store;
         let vote = store.vote(group)?.map(decode_vote).transpose()?;
         let LogBounds { purged, last } = LogBounds::read(group, store)?;
         let first = purged.map_or(0, |id| id.index.saturating_add(1));
-        let mut tail = LogTail { vote, purged, first, last, ..LogTail::default() };
-        tail.durable = tail.end();
+        let mut tail = LogTail { vote, purged, first, last, synced, ..LogTail::default() };
+        tail.synced.cut(tail.end());
+        tail.synced.advance(tail.end());
         let least_bytes = tail.end().saturating_sub(first).saturating_mul(limits::MIN_LOG_ENTRY_BYTES as u64);
         tail.size = LogSize::estimate(first, tail.end(), store.bytes(group).max(least_bytes));
         let archive = Arc::new(store.open_archive(group)?);
         tail.purged = archiving::last_purged(group, &archive, purged)?;
         tail.first = tail.purged.map_or(0, |id| id.index.saturating_add(1));
         let tail = Arc::new(Mutex::new(tail));
-        Ok(Self { group, log, tail, synced_notify: Arc::default(), archive, purging: Arc::default() })
+        Ok(Self { group, log, tail, archive, purging: Arc::default() })
     }
 
     fn tail(&self) -> MutexGuard<'_, LogTail> {
@@ -256,13 +255,9 @@ impl GroupLog {
         self.tail().bytes
     }
 
-    /// Once the entries that are appended so far are synced: marks one of them as committed, so that this is known after a
-    /// crash, and confirms `pending`. It does not wait for that.
-    pub(super) async fn after_sync(&self, mark: Option<pb::LogId>, pending: Option<PendingSync>) -> io::Result<()> {
-        if mark.is_none() && pending.is_none() {
-            return Ok(());
-        }
-        self.log.send(self.group, LogWrite::Applied { mark, pending }).await
+    /// Marks an entry as committed once it is synced, so that this is known after a crash. It does not wait for that.
+    pub(super) async fn mark_committed(&self, id: pb::LogId) -> io::Result<()> {
+        self.log.send(self.group, LogWrite::Committed(id)).await
     }
 
     /// Records that the entries up to an index are applied.
@@ -281,23 +276,16 @@ impl GroupLog {
     /// Whether an entry of the log is on the disk. It can be committed before that, when a majority has it.
     pub(super) fn is_synced(&self, index: u64) -> bool {
         let tail = self.tail();
-        index < tail.durable || index >= tail.end()
+        index < tail.synced.get().unwrap_or_default() || index >= tail.end()
     }
 
     /// Waits until it is.
     pub(super) async fn wait_synced(&self, index: u64) -> io::Result<()> {
-        loop {
-            let mut notified = std::pin::pin!(self.synced_notify.notified());
-            // Registered before the check, so that a notification in between is not missed.
-            notified.as_mut().enable();
-            if self.is_synced(index) {
-                return Ok(());
-            }
-            if let Some(reason) = self.failure() {
-                return Err(io::Error::other(reason.to_owned()));
-            }
-            notified.await;
+        if self.is_synced(index) {
+            return Ok(());
         }
+        let synced = self.tail().synced.clone();
+        synced.reach(index.saturating_add(1)).await.map_err(io::Error::other)
     }
 
     async fn write(&self, write: impl FnOnce(ResultSender) -> LogWrite) -> io::Result<()> {
@@ -310,16 +298,17 @@ impl GroupLog {
     /// or purged since they were submitted: some of the indexes may then have other entries, which are not durable. A
     /// later report covers the rest.
     fn durable_callback(&self, before: u64, cuts: u64) -> DurableCallback {
-        let (tail, notify) = (Arc::clone(&self.tail), Arc::clone(&self.synced_notify));
+        let tail = Arc::clone(&self.tail);
         Box::new(move |written| {
-            if written {
-                let mut tail = tail.lock().unwrap_or_else(PoisonError::into_inner);
-                if tail.version == cuts {
-                    tail.durable = tail.durable.max(before);
+            let mut tail = tail.lock().unwrap_or_else(PoisonError::into_inner);
+            match written {
+                Err(reason) => tail.synced.fail(StoreError::Disk(reason.to_owned())),
+                Ok(()) if tail.version == cuts => {
+                    tail.synced.advance(before);
                     tail.evict();
                 }
+                Ok(()) => {}
             }
-            notify.notify_waiters();
         })
     }
 
@@ -505,10 +494,10 @@ impl RaftLogStorage<Types> for GroupLog {
             }
             self.durable_callback(tail.end(), tail.version)
         };
-        let durable = Box::new(move |is_durable| {
+        let durable = Box::new(move |written: Result<(), &str>| {
             drop(waiting);
-            spans.into_iter().for_each(|span| span.end_step(is_durable));
-            durable(is_durable);
+            spans.into_iter().for_each(|span| span.end_step(written.is_ok()));
+            durable(written);
         });
         self.log.send(self.group, LogWrite::Entries { entries: writes, flushed, durable }).await
     }
@@ -523,14 +512,14 @@ impl RaftLogStorage<Types> for GroupLog {
             self.require(from >= tail.applied, "an applied entry is never truncated")?;
             tail.drop_from(from);
             tail.size.truncate(from);
-            tail.durable = tail.durable.min(from);
+            tail.synced.cut(from);
             tail.last = last_log_id.or(tail.purged);
             tail.version = tail.version.saturating_add(1);
             tail.version
         };
         self.write(|done| LogWrite::Truncate { from, done }).await?;
         // Writes are in order, so all earlier ones are on the disk too.
-        self.durable_callback(from, cuts)(true);
+        self.durable_callback(from, cuts)(Ok(()));
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use crate::base::telemetry::metrics;
 use crate::consensus::raft::sync_times::SyncTimes;
 use crate::consensus::raft::types::Types;
 use crate::storage::codec::{self, pb};
-use crate::storage::store::{LogBatch, LogStore, PendingSync, StoreError};
+use crate::storage::store::{LogBatch, LogStore, StoreError};
 
 /// Maximum number of queued requests: two for each entry that the groups commit in the seconds of a stalled disk.
 const QUEUE: usize = 131_072;
@@ -31,12 +31,12 @@ pub(super) enum LogWrite {
     Vote { bytes: Vec<u8>, done: ResultSender },
     Truncate { from: u64, done: ResultSender },
     Purge { id: pb::LogId, done: DurableCallback },
-    // What has to wait until the entries before it are synced: their commit mark, and the way of their rows to RocksDB.
-    Applied { mark: Option<pb::LogId>, pending: Option<PendingSync> },
+    // The commit mark, which has to wait until the entries before it are synced.
+    Committed(pb::LogId),
 }
 
-/// Called once with whether the entries are on disk.
-pub(super) type DurableCallback = Box<dyn FnOnce(bool) + Send>;
+/// Called once, when the entries are on disk or with the reason why they are not.
+pub(super) type DurableCallback = Box<dyn FnOnce(Result<(), &str>) + Send>;
 /// Receives the result of a request.
 pub(super) type ResultSender = oneshot::Sender<io::Result<()>>;
 
@@ -103,7 +103,6 @@ impl LogThread {
 enum RequestCallback {
     Entries { flushed: IOFlushed<Types>, durable: DurableCallback },
     Purged(DurableCallback),
-    Applied(PendingSync),
     Done(ResultSender),
 }
 
@@ -147,7 +146,7 @@ async fn run(store: LogStore, mut queue: mpsc::Receiver<Request>, broken: Arc<On
 
 impl Round {
     fn add(&mut self, Request { group, write }: Request, store: &LogStore) {
-        self.needs_sync |= !matches!(write, LogWrite::Applied { .. });
+        self.needs_sync |= !matches!(write, LogWrite::Committed(_));
         match write {
             LogWrite::Entries { entries, flushed, durable } => {
                 self.entries = self.entries.saturating_add(entries.len());
@@ -176,12 +175,9 @@ impl Round {
                 }
                 self.callbacks.push(RequestCallback::Purged(done));
             }
-            LogWrite::Applied { mark, pending } => {
-                if let Some(id) = mark {
-                    let is_in_batch = self.first_indexes.get(&group).is_some_and(|first| *first <= id.index);
-                    (if is_in_batch { &mut self.marks_after } else { &mut self.marks_before }).insert(group, id);
-                }
-                self.callbacks.extend(pending.map(RequestCallback::Applied));
+            LogWrite::Committed(id) => {
+                let is_in_batch = self.first_indexes.get(&group).is_some_and(|first| *first <= id.index);
+                (if is_in_batch { &mut self.marks_after } else { &mut self.marks_before }).insert(group, id);
             }
         }
     }
@@ -218,13 +214,10 @@ fn notify_caller(callback: RequestCallback, broken: Option<&str>) {
     let result = || broken.map_or(Ok(()), |reason| Err(io::Error::other(reason.to_owned())));
     match callback {
         RequestCallback::Entries { flushed, durable } => {
-            durable(broken.is_none());
+            durable(broken.map_or(Ok(()), Err));
             flushed.io_completed(result());
         }
-        RequestCallback::Purged(done) => done(broken.is_none()),
-        RequestCallback::Applied(pending) if broken.is_none() => pending.confirm(),
-        // Dropping it reports the failure.
-        RequestCallback::Applied(_) => {}
+        RequestCallback::Purged(done) => done(broken.map_or(Ok(()), Err)),
         RequestCallback::Done(done) => {
             // The caller may have been cancelled.
             let _ = done.send(result());

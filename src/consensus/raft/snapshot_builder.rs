@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 
-use crate::base::platform;
 use crate::consensus::raft::snapshot_exports::{Meta, OutgoingSnapshot};
 use crate::consensus::raft::snapshot_receiver::ReceivedSnapshot;
 use crate::consensus::raft::types::{Leader, Members, Types};
@@ -36,9 +35,7 @@ impl RaftSnapshotBuilder<Types> for FlushBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<GroupSnapshot> {
-        let store = self.store.clone();
-        store.seal().await.map_err(io::Error::other)?;
-        platform::run_blocking(move || store.flush()).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        self.store.persist().await.map_err(io::Error::other)?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotData::Flushed })
     }
 }

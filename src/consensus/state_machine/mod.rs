@@ -23,6 +23,7 @@
 mod apply_hooks;
 mod clock_jumps;
 mod config_operations;
+mod early_marks;
 mod global_operations;
 mod group_state;
 mod invariants;
@@ -192,6 +193,7 @@ impl StateMachine {
         let is_later = self.state.applied.is_none_or(|last| last.index < position.index && last.term <= position.term);
         require_invariant(self.store.id(), is_later, "entries are applied in order, each once")?;
         self.state.applied = Some(position);
+        self.reader.early_marks.add(position.index, self.state.log_time);
         Ok(())
     }
 

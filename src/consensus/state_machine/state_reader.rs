@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use super::early_marks::EarlyMarks;
 use crate::base::clock;
 use crate::base::ids::{EndpointName, Epoch, RecordKey};
 use crate::base::limits;
@@ -28,6 +29,7 @@ pub struct StateReader {
     /// start have removed or kept everything before it, and no new record expires there.
     sweep_position: AtomicU64,
     feed: OutcomeFeed,
+    pub(in crate::consensus) early_marks: EarlyMarks,
 }
 
 /// The facts that a key itself contains.
@@ -39,9 +41,10 @@ impl StateReader {
     pub(crate) fn open(store: GroupStore) -> Result<Self, StoreError> {
         let feed = OutcomeFeed::new(limits::OUTCOME_FEED_BYTES / usize::from(store.partition_count().get().get()));
         let (state, usages, sweep_position) = (RwLock::default(), RwLock::default(), AtomicU64::default());
-        let reader =
-            Self { store, state, usages, held: RwLock::default(), votes: RwLock::default(), sweep_position, feed };
+        let (held, votes, early_marks) = (RwLock::default(), RwLock::default(), EarlyMarks::default());
+        let mut reader = Self { store, state, usages, held, votes, sweep_position, feed, early_marks };
         reader.publish(reader.load()?);
+        reader.early_marks = EarlyMarks::starting_at(reader.state().position().saturating_add(1));
         Ok(reader)
     }
 

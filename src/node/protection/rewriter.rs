@@ -78,11 +78,10 @@ async fn pass(router: &Router, due: &BTreeSet<Option<KeySelection>>) -> Result<(
     }
     // After a crash the node reads its flushed state until it has recovered. That must neither have a payload of a key
     // that is destroyed by then, nor a keyring in which such a key still encrypts.
-    let stores: Vec<_> = region.all_groups().map(|group| group.store().clone()).collect();
-    for store in &stores {
-        store.seal().await?;
+    for group in region.all_groups() {
+        group.store().persist().await?;
     }
-    Ok(platform::run_blocking(move || stores.iter().try_for_each(|store| store.flush())).await??)
+    Ok(())
 }
 
 async fn rewrite_all(router: &Router, group: &Group, mut payloads: Payloads) {

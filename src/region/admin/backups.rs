@@ -52,10 +52,7 @@ impl Backups<'_> {
     /// # Errors
     /// When the disk fails, or is nearly full.
     pub async fn copy_data(self) -> Result<Option<LiveCopy>, Failure> {
-        let store = Arc::clone(&self.region.store);
-        store.seal_all().await;
-        let copied = platform::run_blocking(move || store.copy_live()).await;
-        copied.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
+        self.region.store.copy_applied().await.map_err(|error| storage_failure(&error))
     }
 
     /// What tells this copy from one of another cluster with the same id.
@@ -63,7 +60,9 @@ impl Backups<'_> {
         let identity = store::read_identity(copy.path()).map_err(|error| storage_failure(&error))?;
         let groups = self.region.all_groups().filter(|group| group.partition() == PartitionId(0));
         let keys: Vec<_> = groups.flat_map(|group| group.state().cluster_keys.to_vec()).collect();
-        Ok(BackupOrigin::new(&keys, &identity.unwrap_or_default().disk))
+        let tracker = self.region.peers.runs();
+        let log_end = tracker.mark().map_or(0, |mark| mark.log_end);
+        Ok(BackupOrigin::new(&keys, &identity.unwrap_or_default().disk, &tracker.to_stored().runs, log_end))
     }
 
     /// Records that a backup is being tried, so that its failure raises the alert.

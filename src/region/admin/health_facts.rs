@@ -102,10 +102,15 @@ impl Health<'_> {
             may_act: regions.iter().filter(|(_, entry)| may_act(entry)).map(|(name, _)| name.to_string()).collect(),
             is_failover_manual: config.failover == Failover::Manual,
             is_encrypted: self.region.protection().active_root_key().is_some(),
+            losses: config.losses.clone(),
             restore_flags_for_ms: self
                 .region
                 .all_groups()
-                .map(|group| group.state().restore_hides_for_ms())
+                .map(|group| group.state())
+                .map(|state| {
+                    let accepted_ms = config.losses.hides_until.unix_ms().saturating_sub(state.expiry_time().unix_ms());
+                    state.restore_hides_for_ms().max(accepted_ms)
+                })
                 .max()
                 .unwrap_or_default(),
             largest_group_bytes: sizes.map(|size| size.live_bytes).max(),

@@ -22,15 +22,21 @@ impl HomeAdmin<'_> {
 
     /// Determines when the flag for lost entries ends, unless that is known. Until this has succeeded, it has no end.
     pub(crate) async fn limit_flag_of_lost_entries(self) {
-        let (runs, groups) = (self.region.peers.runs(), || self.region.all_groups());
+        let runs = self.region.peers.runs();
         if let Some(lost) = runs.latest_loss().filter(|lost| lost.flagged_until_unix_ms == 0)
             && self.region.config().is_recovered()
-            && let Ok(retention_ms) = self.retention_covering(groups().cloned().collect()).await
+            && let Ok(until) = self.end_of_retention().await
         {
-            let now = groups().map(|group| group.state().log_time.unix_ms()).fold(clock::wall_unix_ms(), u64::max);
-            let until = LogTime::from_unix_ms(now).plus_ms(retention_ms).plus_ms(limits::MAX_KEY_TIME_AHEAD_MS);
             runs.record_lost_entries(LostEntries { flagged_until_unix_ms: until.unix_ms(), ..lost });
         }
+    }
+
+    /// The time by which every key that was granted until now would have expired.
+    pub(crate) async fn end_of_retention(self) -> Result<LogTime, Failure> {
+        let retention_ms = self.retention_covering(self.region.all_groups().cloned().collect()).await?;
+        let log_times = self.region.all_groups().map(|group| group.state().log_time.unix_ms());
+        let now = LogTime::from_unix_ms(log_times.fold(clock::wall_unix_ms(), u64::max));
+        Ok(now.plus_ms(retention_ms).plus_ms(limits::MAX_KEY_TIME_AHEAD_MS))
     }
 
     /// The longest retention of the policies, and of the records in these groups.

@@ -21,6 +21,7 @@ use crate::region::keys::registration::give_up;
 use crate::region::keys::replays::check_reportable;
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::token_signer::VerifyError;
+use crate::rules::cluster_config::losses::SEAL_NONCE;
 use crate::rules::multi_region::attempt::{GrantName, GrantScope};
 use crate::rules::multi_region::placement::Placement;
 use crate::rules::multi_region::poll::VoteFailure;
@@ -313,6 +314,11 @@ impl KeyService {
         let scope = self.claim_scope(call)?;
         let mut served = self.lead_key_call(&call.key, until).await?;
         self.check_move(&call.key, call.nonce.as_ref())?;
+        let is_seal = call.nonce.as_ref().is_some_and(|nonce| nonce.as_bytes() == SEAL_NONCE);
+        if !is_seal && self.clients_ahead.awaits_operator(&call.key.tenant, served.partition) {
+            let why = "the cluster may have lost the outcome of this key: claim it after `holdfast ctl accept-loss`";
+            return Err(Cause::other(why, Duration::from_millis(limits::LOSS_RETRY_MS)).definite());
+        }
         if let Err(refused) = self.admit_grant(&served, &call.key) {
             if !served.wait_for_lease(until).await {
                 return Err(refused);

@@ -209,7 +209,10 @@ impl<'a> LeaderCall<'a> {
             return Err(Failure::OtherRegion { region });
         }
         // If the log has lost entries, any key may have been executed.
-        let forgotten = partition.group.lost_entries().map_or(EarlierEpochs::Settled, |_| EarlierEpochs::Lost);
+        let may_hide =
+            partition.homes.cluster_config().losses.may_hide(&key.tenant, partition.group.state().expiry_time());
+        let is_forgotten = may_hide || partition.group.lost_entries().is_some();
+        let forgotten = if is_forgotten { EarlierEpochs::Lost } else { EarlierEpochs::Settled };
         let Some(view) = partition.shared_view(&self.home) else {
             // A completed key is never in doubt.
             let past = match own.is_some_and(Record::is_answered) {

@@ -9,13 +9,13 @@
 //! | `replica_reads` | what this node has applied of a key, for a Peek |
 //! | `registration`, `voter` | collects the votes of the regions; votes |
 //! | `presumed_grants` | records the grants that an unreachable region may have made |
-//! | `clients_ahead` | notices a client that has seen more of a log than its leader has |
+//! | `losses` | notices a client that has seen entries which are lost; whose keys wait for an operator after a loss |
 //! | `revalidation`, `token_signer` | the last checks of a grant, and its token |
 
-mod clients_ahead;
 mod granted_keys;
 pub(super) mod leader_call;
 mod local_grants;
+mod losses;
 pub(super) mod placement;
 mod presumed_grants;
 mod registration;
@@ -32,7 +32,7 @@ pub(super) mod voter;
 
 use std::sync::Arc;
 
-use self::clients_ahead::ClientsAhead;
+use self::losses::ClientsAhead;
 use self::token_signer::TokenSigner;
 use crate::base::ids::RegionName;
 use crate::consensus::peers::Peers;

@@ -8,6 +8,7 @@ use crate::base::telemetry::metrics::Overload;
 use crate::region::calls::{Envelope, KeyDetails, Replay, ReserveCall, ReserveOutcome};
 use crate::region::failure::{Failure, overloaded};
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
+use crate::region::keys::losses::Comparison;
 use crate::region::partition::Partition;
 use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
 use crate::rules::multi_region::attempt::GrantName;
@@ -67,7 +68,7 @@ impl Partition {
         epoch: Epoch,
         terms: GrantTerms,
     ) -> Result<Option<ReserveOutcome>, Failure> {
-        if self.group.stop_reason().is_some() || call.seen_position.is_some_and(|seen| seen > self.group.position()) {
+        if self.group.stop_reason().is_some() || self.compare_with_seen(call) != Comparison::Applied {
             return Ok(None);
         }
         let Some(record) = self.read(self.group.record(&call.key))?.filter(|record| record.answer.is_some()) else {

@@ -20,15 +20,19 @@ use crate::region::calls::{Located, ReserveCall, ReserveOutcome};
 use crate::region::failure::{Cause, Certainty, Failure, RETRY, overloaded};
 use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{KeyView, LeaderCall};
+use crate::region::keys::losses::Comparison;
 use crate::region::keys::registration::give_up;
 use crate::region::keys::replays::reserve_command;
 use crate::region::keys::reserve_checks::{ReserveTerms, check_key_time};
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::routing::{Routed, Serving};
 use crate::region::partition::Partition;
+use crate::rules::cluster_config::losses::Losses;
+use crate::rules::cluster_config::positions::PositionOrigin;
 use crate::rules::multi_region::attempt::GrantName;
 use crate::rules::multi_region::placement::Placement;
 use crate::rules::multi_region::registration::Origin;
+use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::multi_region::steps::{Event, Finding, Progress, Step};
 use crate::rules::policy::path_policy::JOB_PATH;
 use crate::rules::reservation::command::{ClaimScope, CommandKind};
@@ -71,8 +75,8 @@ struct ReserveRun<'a> {
     wait_permit: Option<FairPermit>,
     /// The call has begun again for a new epoch or home lease, which it does once.
     has_restarted: bool,
-    /// The caller has seen entries that this leader lacked. That stays true if the log grows during the call.
-    is_client_ahead: bool,
+    /// The caller has seen entries that this leader lacked, by this origin. That stays so if the log grows during the call.
+    client_ahead: Option<PositionOrigin>,
 }
 
 impl KeyService {
@@ -85,6 +89,12 @@ impl KeyService {
         let partition = self.partitions.of(&call.key)?;
         let fixed_home = self.config.home_of(&call.key, until).await?;
         let terms = self.reserve_terms(call);
+        let Losses { is_closed, origin, .. } = self.config.cluster_config().losses;
+        let has_origin = origin.exists();
+        // Also for a completed key and an endpoint that fails open: the caller's token may be revoked.
+        if is_closed && !call.is_seal() {
+            return Ok(partition.refuse_while_closed(fixed_home));
+        }
         // Middleware before 0.4.0 fails open on an overload, and would execute a completed key again.
         if self.admission.saturation.is_reached() && !terms.policy.fails_open {
             // The processors may be busy with replays, so every call counts as demand.
@@ -106,9 +116,13 @@ impl KeyService {
             grant_permit: None,
             wait_permit: None,
             has_restarted: false,
-            is_client_ahead: false,
+            client_ahead: None,
         };
-        let located = run.take_steps().await?;
+        let mut located = run.take_steps().await?;
+        // This node may not have applied the first origin yet. It has responded as a confirmed leader.
+        if let Some(seen) = call.seen_position.filter(|seen| !has_origin && PositionOrigin::is_in(*seen)) {
+            located.location.position = located.location.position.max(seen);
+        }
         self.record_outcome(call, &located.outcome);
         if let ReserveOutcome::Replay(replay) = &located.outcome
             && self.admission.replays.is_on()
@@ -202,8 +216,7 @@ impl<'a> ReserveRun<'a> {
     async fn read(&mut self, served: &LeaderCall<'_>) -> Result<Found, Failure> {
         let Self { partition, call, .. } = *self;
         served.check_term()?;
-        let is_recent = call.seen_position.is_none_or(|seen| seen <= partition.group.position());
-        self.is_client_ahead |= !is_recent && self.service.clients_ahead.is_ahead(call, partition);
+        let is_recent = self.has_applied_what_was_seen();
         let own = partition.read(partition.group.record(&call.key))?;
         // A record of another home cannot be discarded while a lost epoch has a vote, and a replay does not need that.
         if own.as_ref().is_some_and(|own| served.is_of_other_home(&call.key, own))
@@ -219,12 +232,17 @@ impl<'a> ReserveRun<'a> {
         if served.has_expired(call, record.as_ref(), earlier_epochs, &tokens)? {
             return Ok(Break(ReserveOutcome::Expired));
         }
-        let doubt = served.doubt(&self.terms, earlier_epochs, self.is_client_ahead);
+        let is_stopped = !call.is_seal()
+            && (self.client_ahead.is_some_and(PositionOrigin::exists)
+                || self.service.clients_ahead.awaits_operator(&call.key.tenant, partition));
+        let past = if is_stopped { EarlierEpochs::Unsettled } else { earlier_epochs };
+        let doubt = served.doubt(&self.terms, past, self.client_ahead.is_some());
         let mut command =
             reserve_command(call, record.as_ref(), (served.scope.epoch(), self.terms.policy.terms), doubt);
         // In a block, so that the copy of the record does not enlarge this future.
         let (preview, resumes_saga) = {
-            let resumed = record.as_ref().filter(|_| self.terms.resumes_sagas).and_then(Record::as_resumable_saga);
+            let resumed =
+                record.as_ref().filter(|_| self.terms.resumes_sagas && !is_stopped).and_then(Record::as_resumable_saga);
             let decided = resumed.as_ref().or(record.as_ref());
             (partition.read(partition.group.preview(&call.key, &call.endpoint, decided, &command))?, resumed.is_some())
         };
@@ -255,6 +273,15 @@ impl<'a> ReserveRun<'a> {
             None if call.only_compares && !is_bound => Err(Failure::OtherMethod(FingerprintMethod::OPAQUE)),
             None => self.admit(served, Proposal { command: command.kind, known: tokens }, is_new).await,
         }
+    }
+
+    /// Also notes if entries that the caller has seen are missing.
+    fn has_applied_what_was_seen(&mut self) -> bool {
+        let comparison = self.partition.compare_with_seen(self.call);
+        if let Comparison::Missing(origin) = comparison {
+            self.client_ahead = Some(origin);
+        }
+        comparison == Comparison::Applied
     }
 
     /// Reads the key, and if another attempt is in flight waits for a change, as long as the call allows. Only calls
@@ -365,8 +392,8 @@ impl<'a> ReserveRun<'a> {
         let until = call.received.plus(Duration::from_millis(limits::CALL_TIMEOUT_MS).saturating_add(call.wait));
         let times = CallTimes { received: call.received, led_at, until };
         let outcome = served.convert_reply(self.service, call, &self.terms, known, reply, times).await?;
-        if self.is_client_ahead && served.check_term().is_ok() {
-            self.service.clients_ahead.report(call, self.partition);
+        if let Some(origin) = self.client_ahead.filter(|_| served.check_term().is_ok()) {
+            self.service.clients_ahead.report(call, self.partition, origin);
         }
         Ok(outcome.map_or(Continue(Finding::Outdated), Break))
     }

@@ -40,7 +40,7 @@ pub(super) struct ReserveTerms {
     /// The policy keeps all but the status of a response out of the store, so the path of the request stays out too.
     pub(super) is_outcome_only: bool,
     /// Why the policies cannot be read. Then no new grant is made.
-    policy_error: Option<Failure>,
+    policy_error: Option<Box<Failure>>,
 }
 
 impl KeyService {
@@ -77,7 +77,7 @@ impl KeyService {
                 severity,
                 resumes_sagas: false,
                 is_outcome_only: true,
-                policy_error: Some(error),
+                policy_error: Some(Box::new(error)),
             }
         })
     }
@@ -92,7 +92,7 @@ impl KeyService {
         permit: &mut Option<GrantPermit>,
     ) -> Result<AdmissionDecision<'_>, Failure> {
         if let Some(error) = &terms.policy_error {
-            return Err(error.clone());
+            return Err(Failure::clone(error));
         }
         self.check_move(&call.key, call.nonce.as_ref())?;
         served.recheck_scope(call, terms)?;
@@ -319,7 +319,7 @@ impl LeaderCall<'_> {
     /// When to retry a key in doubt. No node knows when the region returns, but the longer it has been away, the longer
     /// it is likely to stay away: callers wait for a tenth of that time.
     fn doubt_retry_after(&self) -> Duration {
-        let Some(view) = &self.partition.global_view else { return RETRY };
+        let Some(view) = &self.partition.global_view else { return Duration::from_millis(limits::LOSS_RETRY_MS) };
         let state = view.replica.group().state();
         let ended = state.global_homes.get(&self.home).into_iter().flat_map(|home| &home.ended);
         let since = ended.filter(|ended| ended.lost.is_none()).map(|ended| ended.ended_at).min();

@@ -84,7 +84,9 @@ impl Partition {
     /// Home, partition, epoch, position and leader, as this node knows them now.
     pub(crate) fn location(&self, home: HomeId, epoch: Epoch) -> KeyLocation {
         let leader = self.group.leader().leader;
-        KeyLocation { home, partition: self.id(), epoch, position: self.group.position(), leader }
+        let state = self.group.state();
+        let position = self.homes.cluster_config().losses.origin.position(self.id(), state.position(), state.log_time);
+        KeyLocation { home, partition: self.id(), epoch, position, leader }
     }
 
     /// This node's part in the partition, and the state of the term if it serves.

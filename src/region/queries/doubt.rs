@@ -156,13 +156,15 @@ impl Partition {
 
     /// The kinds of keys that an earlier epoch may have granted without leaving a trace.
     fn unknowable_keys(&self) -> BTreeSet<Gap> {
-        let mut gaps = BTreeSet::from_iter(self.group.lost_entries().map(|_| Gap::Restore));
+        let config = self.homes.cluster_config();
+        let has_lost =
+            !config.losses.stopped.is_empty() || self.group.state().expiry_time() < config.losses.hides_until;
+        let mut gaps = BTreeSet::from_iter((has_lost || self.group.lost_entries().is_some()).then_some(Gap::Restore));
         let is_restored = |home| self.group.past_epochs(home, Epoch::FIRST) != EarlierEpochs::Settled;
         let Some(view) = &self.global_view else {
             gaps.extend(self.homes.hashed().iter().any(is_restored).then_some(Gap::Restore));
             return gaps;
         };
-        let config = self.homes.cluster_config();
         for (name, home) in view.replica.group().homes().iter() {
             let tenants = config.tenants.iter().filter(|(_, tenant)| tenant.home.as_ref() == Some(name));
             let mut switches: Vec<_> = tenants.map(|(tenant, _)| config.registration.since(tenant, true)).collect();

@@ -7,6 +7,7 @@ use super::policies::PoliciesInForce;
 use crate::base::humanize::listed;
 use crate::base::limits;
 use crate::base::peer_proto::v1::{PartitionVitals, Vitals};
+use crate::rules::cluster_config::losses::Losses;
 
 /// The input of a judgement.
 #[derive(Clone, Debug, Default)]
@@ -23,8 +24,10 @@ pub struct Facts {
     pub is_failover_manual: bool,
     /// The cluster has adopted a root key.
     pub is_encrypted: bool,
-    /// For how many more milliseconds a restore flags new keys.
+    /// For how many more milliseconds a restore or an accepted loss flags new keys.
     pub restore_flags_for_ms: u64,
+    /// What is known of lost keys.
+    pub losses: Losses,
     /// The estimated live bytes of the largest Raft group on the judging node. `None` if its store reports no size.
     pub largest_group_bytes: Option<u64>,
     /// The credentials that expire, each with its seconds until then.

@@ -6,7 +6,7 @@ use super::facts::{Facts, HomeFacts, Nodes, RegionCondition};
 use super::kinds::{self, Finding, Kind, MAX_OF_A_KIND};
 use super::new_keys::NewKeys;
 use super::survival::newly_fatal_losses;
-use crate::base::humanize::{self, counted, duration, listed};
+use crate::base::humanize::{self, counted, duration, first_of, listed};
 use crate::base::limits;
 use crate::base::peer_proto::v1::Vitals;
 use crate::reports::capacity::measurements::MAX_PARTITION_BYTES;
@@ -53,6 +53,7 @@ pub(super) fn find(facts: &Facts, new_keys: &NewKeys) -> Vec<Finding> {
     of_room(&mut found, facts);
     of_links(&mut found, nodes);
     of_new_keys(&mut found, facts, new_keys);
+    of_losses(&mut found, facts);
     of_configuration(&mut found, facts);
     of_root_keys(&mut found, facts);
     facts.policies.findings().for_each(|miss| found.add(miss.kind, miss.summary.clone(), miss.advice));
@@ -71,24 +72,46 @@ fn of_new_keys(found: &mut Findings, facts: &Facts, new_keys: &NewKeys) {
             callers to a node that gets new keys granted.";
         found.add(&kinds::NEW_KEYS_REFUSED, format!("{keys} are refused here: {cause}"), advice);
     }
-    if let Some(lost) = reports(&facts.nodes).find_map(|(_, vitals)| vitals.lost_entries.as_ref()) {
-        let place = if lost.region.is_empty() { "The cluster".to_owned() } else { format!("Region {}", lost.region) };
-        let summary =
-            format!("{place} has forgotten committed entries that node {} has, and flags every grant", lost.node_id);
-        let advice = "The retry of a forgotten key runs again, also under `hold`. Keep the directory of that node, and \
-            restore from it. Otherwise this ends a day after the longest retention, also if you replace the node.";
-        found.add(&kinds::ENTRIES_LOST, summary, advice);
-    }
-    if facts.restore_flags_for_ms > 0 {
-        let days = counted(facts.restore_flags_for_ms.div_ceil(86_400_000), "day");
-        let summary = format!("After a restore, new keys are flagged as possible duplicates, for up to {days}");
-        let advice = "The retry of a request from after the backup runs again, also under `hold`, unless `holdfast \
-            reconcile --seal` has sealed its key.";
-        found.add(&kinds::KEYS_FLAGGED, summary, advice);
-    }
     if let Some(losses) = newly_fatal_losses(facts) {
         let summary = format!("No majority would be left after the loss of one of these: {losses}");
         found.add(&kinds::NO_REDUNDANCY, summary, "Restart none of them until the missing nodes or links are back.");
+    }
+}
+
+fn of_losses(found: &mut Findings, facts: &Facts) {
+    const NEXT: &str =
+        "Seal the keys of known effects with `holdfast reconcile --seal`, then run `holdfast ctl accept-loss`.";
+    let losses = &facts.losses;
+    if let Some(lost) = reports(&facts.nodes).find_map(|(_, vitals)| vitals.lost_entries.as_ref()) {
+        let place = if lost.region.is_empty() { "The cluster".to_owned() } else { format!("Region {}", lost.region) };
+        let (effect, advice) = match losses.origin.exists() && lost.node_id != losses.accepted_witness {
+            true => (
+                "refuses unknown keys",
+                "Keep the directory of that node, and restore from it. Otherwise seal the keys \
+                of known effects with `holdfast reconcile --seal`, then run `holdfast ctl accept-loss`.",
+            ),
+            false => (
+                "flags every grant",
+                "The retry of a forgotten key runs again, also under `hold`. Keep the directory \
+                of that node, and restore from it. Otherwise this ends a day after the longest retention.",
+            ),
+        };
+        let summary = format!("{place} has forgotten committed entries that node {} has, and {effect}", lost.node_id);
+        found.add(&kinds::ENTRIES_LOST, summary, advice);
+    }
+    if !losses.stopped.is_empty() {
+        let tenants = first_of(&Vec::from_iter(losses.stopped.iter().map(ToString::to_string)));
+        let summary = format!("The cluster was started on older data, and refuses the unknown keys of {tenants}");
+        found.add(&kinds::WENT_BACK, summary, NEXT);
+    }
+    if losses.is_closed {
+        found.add(&kinds::CLOSED, "The cluster was restored, and serves no caller yet".to_owned(), NEXT);
+    } else if facts.restore_flags_for_ms > 0 {
+        let days = counted(facts.restore_flags_for_ms.div_ceil(86_400_000), "day");
+        let summary = format!("After a loss of keys, new ones are flagged as possible duplicates, for up to {days}");
+        let advice = "The retry of a lost request runs again, also under `hold`, unless `holdfast reconcile --seal` has \
+            sealed its key.";
+        found.add(&kinds::KEYS_FLAGGED, summary, advice);
     }
 }
 
@@ -167,10 +190,9 @@ fn of_groups(found: &mut Findings, node_id: u64, vitals: &Vitals) {
             "The cluster may have lost data: {client} of tenant {} has seen more of the log than node {node_id} had",
             vitals.tenant_ahead
         );
-        let advice = "If the nodes were started on snapshots or empty disks, lost keys run again, and only the first ones \
-            are flagged. Stop the callers, then run `holdfast restore` and `holdfast reconcile --seal`. \
-            If they were not, look at that client: one of your own causes this if it sends the `seen` of one partition \
-            with a key of another. It has to keep a position for each partition, or omit `seen`.";
+        let advice = "If the nodes were started on snapshots, lost keys run again, and only the first ones are flagged: stop \
+            the callers, then run `holdfast restore`. Otherwise that client remembers another cluster or partition. After \
+            `holdfast ctl upgrade finish` the cluster tells the two apart, and stops by itself.";
         found.add(&kinds::WENT_BACK, summary, advice);
     }
     if vitals.met_outdated_node {

@@ -40,6 +40,7 @@ kinds! {
     OF_CLUSTER:
     ENTRIES_LOST = "entries_lost" PAGE "HoldfastEntriesLost" "outdated-data";
     WENT_BACK = "went_back" PAGE "HoldfastWentBack" "outdated-data";
+    CLOSED = "closed" PAGE "HoldfastClosed" "restore";
     OUTDATED_NODE = "outdated_node" PAGE "HoldfastOutdatedNode" "outdated-data";
     BROKEN_INVARIANT = "broken_invariant" PAGE "HoldfastInvariantBroken" "stopped-partition";
     CERTIFICATE_EXPIRED = "certificate_expired" PAGE "HoldfastCertificateExpired" "certificates";

@@ -68,7 +68,7 @@ pub fn judge(facts: &Facts) -> Judgement {
         policies: facts.policies.clone(),
         regions: nodes.regions().into_iter().map(|region| (region.to_owned(), nodes.condition(region))).collect(),
         silent_nodes: nodes.all.keys().copied().filter(|node_id| nodes.is_silent(*node_id)).collect(),
-        is_well: new_keys.refusal().is_none() && !has_own_fault && !cannot_encrypt,
+        is_well: new_keys.refusal().is_none() && !has_own_fault && !cannot_encrypt && !facts.losses.is_closed,
         new_keys,
     }
 }

@@ -139,6 +139,7 @@ fn each_fault_has_its_findings() {
         (|facts| lease(facts).unshipped_ms = MAX_UNSHIPPED_MS + 1, "regions_behind"),
         (|facts| lease(facts).too_far_behind = true, "new_keys_refused"),
         (|facts| home(facts).in_doubt = ["us".to_owned()].into(), "keys_in_doubt"),
+        (|facts| facts.losses.is_closed = true, "closed"),
         (|facts| facts.restore_flags_for_ms = 1, "keys_flagged"),
         (|facts| facts.largest_group_bytes = Some(23 << 30), ""),
         (|facts| facts.largest_group_bytes = Some(24 << 30), "partitions_full"),

@@ -77,6 +77,12 @@ pub enum AccessRefusal {
     /// The credential is for other tenants.
     #[error("the credential is not valid for this tenant: `holdfast ctl token list` shows its tenants")]
     Tenant,
+    /// The cluster is closed, and has the credential from its backup.
+    #[error(
+        "the cluster was restored, and this credential may have been revoked after its backup: on the machine of the node, \
+         with --address unix:DATA_DIR/admin.sock, run `holdfast ctl token create` for another, or `holdfast ctl accept-loss`"
+    )]
+    Restored,
     /// A browser calls a node that requires no credentials, under a name that may be another site's.
     #[error("browsers are not served under this host name: use an address or localhost, or add it to console_hosts")]
     ForeignPage,
@@ -186,6 +192,6 @@ impl AccessRefusal {
     /// Whether the call is not allowed, although no credential is missing or invalid.
     #[must_use]
     pub const fn is_forbidden(self) -> bool {
-        matches!(self, Self::Role(_) | Self::Tenant | Self::ForeignPage)
+        matches!(self, Self::Role(_) | Self::Tenant | Self::Restored | Self::ForeignPage)
     }
 }

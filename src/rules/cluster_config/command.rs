@@ -3,6 +3,7 @@
 use crate::base::ids::{CredentialName, Digest, HomeId, PolicyName, RegionName, TenantId};
 use crate::rules::cluster_config::audit::AuditAction;
 use crate::rules::cluster_config::credentials::Credential;
+use crate::rules::cluster_config::losses::LossChange;
 use crate::rules::cluster_config::protection::ProtectionChange;
 use crate::rules::cluster_config::regions::{self, Failover, Regions};
 use crate::rules::cluster_config::replication_limits::ReplicationLimitChanges;
@@ -179,6 +180,8 @@ pub enum ConfigChange {
     },
     /// Changes data keys or cleanups.
     Protection(ProtectionChange),
+    /// Records or accepts a loss of keys.
+    Loss(LossChange),
     /// Adds an audit entry for a decision that was made by other means.
     Note {
         /// What was done.
@@ -216,6 +219,7 @@ impl ConfigCommand {
             | ConfigChange::RevokeCredential(_)
             | ConfigChange::ChangeTenant { .. }
             | ConfigChange::MoveTenant { .. }
+            | ConfigChange::Loss(_)
             | ConfigChange::SetFailover(_)
             | ConfigChange::SetBounds(_)
             | ConfigChange::EnableRegistration { .. }

@@ -15,6 +15,8 @@ use crate::rules::cluster_config::command::{
     ConfigChange, ConfigCommand, LimitChanges, PolicySource, PolicySummary, TenantLimits,
 };
 use crate::rules::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
+use crate::rules::cluster_config::losses::LossChange;
+use crate::rules::cluster_config::positions::PositionOrigin;
 use crate::rules::cluster_config::regions::{self, Failover, Regions};
 use crate::rules::cluster_config::registration::RegistrationSwitches;
 use crate::rules::cluster_config::replication_limits::ReplicationLimitChanges;
@@ -86,6 +88,8 @@ pub enum ConfigWrite {
     Keyring,
     /// A new, changed or removed cleanup.
     Cleanup(u64),
+    /// What is known of lost keys.
+    Losses,
 }
 
 /// The contents of an audit entry.
@@ -131,8 +135,16 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
         ConfigChange::ChangeRegion { name, change, made } => change_region(state, name, change, made),
         ConfigChange::SetFailover(failover) => set_failover(state, *failover),
         ConfigChange::SetBounds(changes) => set_bounds(state, changes),
-        ConfigChange::SetVersion(version) => set_version(state, *version, !command.signature.actor.is_empty()),
-        ConfigChange::CreateCredential(credential) => credentials::create(state, credential, now),
+        ConfigChange::SetVersion(version) => set_version(state, *version, !command.signature.actor.is_empty(), now),
+        ConfigChange::CreateCredential(credential) => {
+            let mut decision = credentials::create(state, credential, now);
+            if let Some(next) = decision.state.as_mut().filter(|next| next.losses.is_closed) {
+                next.losses.trusted.insert(credential.name.clone());
+                decision.writes.push(ConfigWrite::Losses);
+            }
+            decision
+        }
+        ConfigChange::Loss(change) => change_losses(state, change),
         ConfigChange::RevokeCredential(name) => credentials::revoke(state, name),
         ConfigChange::EnableRegistration { tenant } => registration::enable(state, tenant.as_ref()),
         ConfigChange::Protection(change) => protection::decide(state, change, now),
@@ -351,6 +363,16 @@ fn change_region(
     }
 }
 
+fn change_losses(state: &ClusterConfig, change: &LossChange) -> ConfigDecision {
+    let Some((losses, target)) = state.losses.after(change) else {
+        return ConfigDecision::unchanged(ConfigReply::Done);
+    };
+    let audit =
+        (!target.is_empty()).then_some(AuditRecord { action: AuditAction::DeclareLost, target, detail: String::new() });
+    let state = Some(ClusterConfig { losses, ..state.clone() });
+    ConfigDecision { reply: ConfigReply::Done, state, writes: vec![ConfigWrite::Losses], audit }
+}
+
 fn set_failover(state: &ClusterConfig, failover: Failover) -> ConfigDecision {
     if state.failover == failover {
         return ConfigDecision::unchanged(ConfigReply::Done);
@@ -373,7 +395,7 @@ fn set_bounds(state: &ClusterConfig, changes: &ReplicationLimitChanges) -> Confi
     ConfigDecision { reply: ConfigReply::Done, state, writes: vec![ConfigWrite::Bounds], audit: audited }
 }
 
-fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool) -> ConfigDecision {
+fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool, now: LogTime) -> ConfigDecision {
     if version <= state.version {
         return ConfigDecision::unchanged(ConfigReply::Done);
     }
@@ -384,6 +406,10 @@ fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool)
     if version.has_registration() && !is_upgrade {
         next.registration = RegistrationSwitches::enabled([]);
         writes.push(ConfigWrite::Registration);
+    }
+    if version.has_losses() && !next.losses.origin.exists() {
+        next.losses.origin = PositionOrigin::first(now);
+        writes.push(ConfigWrite::Losses);
     }
     if version.has_short_leases() && !is_upgrade {
         next.replication_limits.home_lease_ms = *limits::HOME_LEASE_MS.start();

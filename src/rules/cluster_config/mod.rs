@@ -8,6 +8,7 @@
 //! | [`fingerprint_selection`] | which parts of a request a fingerprint covers |
 //! | [`credentials`], [`access`] | who may call; roles and their permissions |
 //! | [`protection`], [`erasures`] | wrapped keys, and erasures; their list, for restores |
+//! | [`losses`], [`positions`] | lost keys that wait for an operator; the positions by which clients show them |
 //! | [`tenant_move`] | who gets grants while a tenant is in two clusters |
 //! | [`version`] | which operations and rules the nodes use |
 //! | [`usage`] | stored keys and bytes of each endpoint |
@@ -22,6 +23,8 @@ pub mod credentials;
 pub mod decide;
 pub mod erasures;
 pub mod fingerprint_selection;
+pub mod losses;
+pub mod positions;
 pub mod protection;
 pub mod regions;
 pub mod registration;

@@ -10,6 +10,7 @@ use crate::base::ids::{Digest, HomeId, PolicyName, TenantId};
 use crate::base::time::LogTime;
 use crate::rules::cluster_config::command::{PolicySource, Signature, TenantLimits};
 use crate::rules::cluster_config::credentials::CredentialSet;
+use crate::rules::cluster_config::losses::Losses;
 use crate::rules::cluster_config::protection::Protection;
 use crate::rules::cluster_config::regions::{Failover, Regions};
 use crate::rules::cluster_config::registration::RegistrationSwitches;
@@ -123,6 +124,8 @@ pub struct ClusterConfig {
     pub registration: RegistrationSwitches,
     /// Wrapped keys, and erasures.
     pub protection: Arc<Protection>,
+    /// What is known of lost keys.
+    pub losses: Losses,
 }
 
 impl ClusterConfig {

@@ -95,6 +95,8 @@ codes! {
          would have expired";
     SuccessNotStored = "success-not-stored", Error,
         "No 2xx status is stored: retries of successful requests get no replay";
+    EndpointInvalid = "endpoint-invalid", Error,
+        "An endpoint that is a whole URL, or a list in one text: the policy would have no effect there";
     CriticalNotRequired = "critical-not-required", Warning, "A critical endpoint that accepts requests without a key";
     CriticalRegrants = "critical-regrants", Warning,
         "A critical endpoint with `on_lapse = \"regrant\"`: a request whose first attempt is only slow is executed \
@@ -441,7 +443,9 @@ fn limits(contract: &Contract, found: Reporter<'_>) {
 fn endpoints(document: &Document, found: Reporter<'_>) {
     for pattern in document.endpoints.iter().filter_map(|text| Pattern::parse(text).ok()) {
         if let Some(advice) = unmatchable::advice(&pattern) {
-            found(Code::EndpointMatchesNothing, "endpoints", format!("{:?}: {advice}", pattern.to_string()));
+            let code =
+                if unmatchable::is_no_name(&pattern) { Code::EndpointInvalid } else { Code::EndpointMatchesNothing };
+            found(code, "endpoints", format!("{:?}: {advice}", pattern.to_string()));
         }
     }
 }

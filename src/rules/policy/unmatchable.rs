@@ -21,6 +21,9 @@ pub(crate) fn advice(pattern: &Pattern) -> Option<String> {
         let method = method_of(before).unwrap_or("POST");
         return Some(format!("the name of a request has no scheme and host: write \"{method} /{path}\""));
     }
+    if is_list(text) {
+        return Some("this is a list in one text: give each endpoint its own quotes".to_owned());
+    }
     if let Some((path, _)) = text.split_once('?') {
         return Some(format!("the name of a request has no query: write {path:?}, which matches every query"));
     }
@@ -47,6 +50,17 @@ pub(crate) fn advice(pattern: &Pattern) -> Option<String> {
     pattern.invalid_segment().map(|segment| {
         format!("no path has the segment {segment:?}: write {{name}} for any one segment, or * for any characters")
     })
+}
+
+/// Whether no service would choose such a name either.
+pub(crate) fn is_no_name(pattern: &Pattern) -> bool {
+    let text = pattern.as_endpoint().as_str();
+    text.contains("://") || is_list(text)
+}
+
+/// Whether a text has several paths, as in `POST /a, POST /b`.
+fn is_list(text: &str) -> bool {
+    text.split([',', ';']).filter(|part| part.contains(" /")).count() > 1
 }
 
 /// The text before the blank that ends a method.
@@ -81,6 +95,14 @@ mod tests {
             let advice = advice_on(text);
             assert!(advice.contains(expected), "{text}: {advice}");
         }
+    }
+
+    #[test]
+    fn only_urls_and_lists_are_no_names() {
+        let texts = ["POST https://a.example/b", "POST /a, POST /b", "POST /a; /b", "post,put /a", "POST /a,b/c", "/a"];
+        let found = texts.map(|text| is_no_name(&Pattern::parse(text).expect("a valid pattern")));
+        assert_eq!(found, [true, true, true, false, false, false]);
+        assert!(advice_on("POST /a, POST /b").contains("its own quotes"));
     }
 
     #[test]

@@ -248,6 +248,10 @@ impl Admin for Services {
         Ok(Response::new(v1::RemoveRegionResponse {}))
     }
 
+    async fn accept_loss(&self, request: Request<v1::AcceptLossRequest>) -> GrpcResult<v1::AcceptLossResponse> {
+        Ok(Response::new(super::losses::accept(self, signed(request)).await?))
+    }
+
     async fn set_failover(&self, request: Request<v1::SetFailoverRequest>) -> GrpcResult<v1::SetFailoverResponse> {
         let v1::SetFailoverRequest { signature, manual } = signed(request);
         regions::set_failover(self, signature, manual).await?;

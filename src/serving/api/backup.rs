@@ -25,6 +25,8 @@ use crate::storage::store::LiveCopy;
 
 const EXPANDING: &str = "the cluster is getting its second region, and cannot be restored from a backup of this time: retry \
     when that region has joined";
+const CLOSED: &str = "the cluster was restored, and its backups would replace those that it may still need: run `holdfast ctl \
+    accept-loss` first";
 const BUSY: &str = "another backup of this node is running, and there can be one at a time: retry when it has ended";
 /// Retry time after a backup that failed half-way.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -50,6 +52,9 @@ pub(super) async fn start(
     }
     let began_unix_ms = clock::wall_unix_ms();
     let positions = services.router.catch_up().await?;
+    if region.cluster_config().losses.is_closed {
+        return Err(ApiError::BackupRefused(CLOSED));
+    }
     let root_key = region.protection().active_root_key();
     let protection = protection(region, began_unix_ms).await?;
     let mut warning = protection.warning();

@@ -29,6 +29,7 @@ mod health;
 pub mod health_port;
 mod http;
 mod key_reads;
+mod losses;
 mod metrics_page;
 pub(crate) mod node_report;
 mod peek;

@@ -30,6 +30,9 @@ struct Reading {
 
 /// Replays a completed key, or says whether the key is in use. Grants nothing.
 pub(super) async fn peek(router: &Router, mut input: ParsedReserve) -> Result<v1::PeekResponse, ApiError> {
+    if router.region().cluster_config().losses.is_closed {
+        return Ok(v1::PeekResponse { outcome: Some(Outcome::InUse(v1::InUse {})), epoch: None });
+    }
     let (ParsedReserve::WithDigest(call) | ParsedReserve::WithRequest { call, .. }) = &mut input;
     // With `only_compares`, a key that expires just now is refused, and not granted.
     (call.wait, call.seen_position, call.only_compares) = (Duration::ZERO, None, true);

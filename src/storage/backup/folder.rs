@@ -60,7 +60,7 @@ impl BackupFolder {
     }
 
     /// Gives the unfinished backup its name, and removes the oldest others, so that `keep` are left. Files with other
-    /// names stay, and so do the backups of other clusters. Returns the path, and the number of removed files.
+    /// names stay, and so do the backups of other clusters, and files that are no complete backups. Returns the path, and the number of removed files.
     ///
     /// # Errors
     /// If the disk fails.
@@ -76,7 +76,7 @@ impl BackupFolder {
         let mut others = backups_in(&self.path)?;
         others.retain(|other| !unrelated.contains(other));
         // The new one is kept also if the clock was set back.
-        others.retain(|other| *other != new && cluster_of(other).is_none_or(|of| Some(of) == cluster));
+        others.retain(|other| *other != new && cluster_of(other).is_some_and(|of| Some(of) == cluster));
         others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
         others.iter().try_for_each(fs::remove_file)?;
         Ok((new, others.len()))
@@ -125,10 +125,32 @@ mod tests {
         names
     }
 
-    fn back_up(path: &Path, hour: u64, keep: usize) -> usize {
+    fn back_up_cluster(path: &Path, cluster_id: &str, created_unix_ms: u64, keep: usize) -> usize {
+        let manifest = serde_json::json!({
+            "format": 1, "program": "", "cluster_id": cluster_id, "region": "eu", "node_id": 1,
+            "created_unix_ms": created_unix_ms, "positions": [], "files": [],
+        });
+        let mut archive = Vec::new();
+        write_end(&serde_json::from_value::<crate::storage::backup::Manifest>(manifest).unwrap(), &mut archive)
+            .unwrap();
         let folder = BackupFolder::lock(path).unwrap();
-        folder.create().unwrap();
-        folder.finish(hour * 3_600_000, keep).unwrap().1
+        fs::write(folder.partial(), archive).unwrap();
+        folder.finish(created_unix_ms, keep).unwrap().1
+    }
+
+    fn back_up(path: &Path, hour: u64, keep: usize) -> usize {
+        back_up_cluster(path, "a", hour * 3_600_000, keep)
+    }
+
+    #[test]
+    fn only_complete_backups_count() {
+        let place = tempfile::tempdir().unwrap();
+        back_up(place.path(), 1, 2);
+        let whole = fs::read(place.path().join("holdfast-19700101T010000.000Z.tar")).unwrap();
+        for (hour, bytes) in [(2, 0), (3, 600)] {
+            fs::write(place.path().join(format!("holdfast-19700101T0{hour}0000.000Z.tar")), &whole[..bytes]).unwrap();
+        }
+        assert_eq!([4, 5].map(|hour| back_up(place.path(), hour, 2)), [0, 1]);
     }
 
     #[test]
@@ -145,18 +167,7 @@ mod tests {
     #[test]
     fn backups_of_another_cluster_stay() {
         let place = tempfile::tempdir().unwrap();
-        let removed = [(1, "a"), (2, "b"), (3, "b")].map(|(created_unix_ms, cluster_id)| {
-            let manifest = serde_json::json!({
-                "format": 1, "program": "", "cluster_id": cluster_id, "region": "eu", "node_id": 1,
-                "created_unix_ms": created_unix_ms, "positions": [], "files": [],
-            });
-            let mut archive = Vec::new();
-            write_end(&serde_json::from_value::<crate::storage::backup::Manifest>(manifest).unwrap(), &mut archive)
-                .unwrap();
-            let folder = BackupFolder::lock(place.path()).unwrap();
-            fs::write(folder.partial(), archive).unwrap();
-            folder.finish(created_unix_ms, 1).unwrap().1
-        });
+        let removed = [(1, "a"), (2, "b"), (3, "b")].map(|(created, id)| back_up_cluster(place.path(), id, created, 1));
         assert_eq!(removed, [0, 0, 1]);
     }
 

@@ -1,6 +1,7 @@
 //! Tells the backups of a cluster from those of another one with the same id.
 //!
 //! Operators choose the id. If all disks are lost and the nodes start again, they create an empty cluster with that id.
+//! A node that returns to a snapshot of its volume is like that too, for the backups since the snapshot.
 //! Its scheduled backups must not replace the only copies of the data, and a restore must not take one for the newest.
 
 use std::collections::BTreeSet;
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{Manifest, hex};
+use crate::storage::codec::pb::{Run, RunMark};
 use crate::storage::codec::token::ClusterKey;
 
 /// What a cluster with the same id would not have.
@@ -19,6 +21,34 @@ pub(crate) struct BackupOrigin {
     digests: BTreeSet<String>,
     /// When the first cluster key was created, while the cluster has it.
     founded_unix_ms: Option<u64>,
+    /// `None` if a program before 0.10.0 made the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    history: Option<DiskHistory>,
+}
+
+/// The life of a data directory up to a backup. One that returns to a snapshot of its volume has another from there on.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct DiskHistory {
+    disk: String,
+    /// Its last runs, each with its number, its random id, and the end of the log at its start.
+    runs: Vec<[u64; 3]>,
+    log_end: u64,
+}
+
+impl DiskHistory {
+    /// Whether the same directory was at `earlier`, and this history has not passed there.
+    fn lacks(&self, earlier: &Self) -> bool {
+        let Some([number, id, _]) = earlier.runs.last().copied().filter(|_| self.disk == earlier.disk) else {
+            return false;
+        };
+        let runs = Vec::from_iter(self.runs.iter().map(|[number, id, log_start]| Run {
+            number: *number,
+            id: *id,
+            log_start: *log_start,
+        }));
+        // Within its last run a directory only grows, so a backup that seems ahead has merely begun later.
+        RunMark { number, id, log_end: earlier.log_end }.is_missing_in(&runs, u64::MAX)
+    }
 }
 
 /// A manifest as it is stored.
@@ -41,13 +71,15 @@ pub(super) struct SameId<Name> {
 
 impl BackupOrigin {
     /// `disk` is the random name of the data directory, which the oldest directories lack.
-    pub(crate) fn new(keys: &[ClusterKey], disk: &str) -> Self {
+    pub(crate) fn new(keys: &[ClusterKey], disk: &str, runs: &[Run], log_end: u64) -> Self {
+        let runs = runs.iter().map(|run| [run.number, run.id, run.log_start]).collect();
         let values = keys.iter().map(|key| key.secret.as_slice()).chain([disk.as_bytes()]);
         let digest = |value: &[u8]| hex(Sha256::new_with_prefix("holdfast backup origin").chain_update(value));
         let founded = keys.iter().filter(|key| key.id == 1).map(|key| key.created_at.unix_ms()).min();
         Self {
             digests: values.filter(|value| !value.is_empty()).map(digest).collect(),
             founded_unix_ms: founded.filter(|unix_ms| *unix_ms > 0),
+            history: Some(DiskHistory { disk: hex(Sha256::new_with_prefix(disk)), runs, log_end }),
         }
     }
 }
@@ -72,7 +104,12 @@ impl StoredManifest {
                 continue;
             }
             let is_own = match (&self.origin, &other.origin) {
-                (Some(_), Some(theirs)) => !digests.is_disjoint(&theirs.digests),
+                (Some(ours), Some(theirs)) => {
+                    let histories = ours.history.as_ref().zip(theirs.history.as_ref());
+                    let is_earlier = other.content.created_unix_ms <= self.content.created_unix_ms;
+                    let is_lost = is_earlier && histories.is_some_and(|(ours, theirs)| ours.lacks(theirs));
+                    !digests.is_disjoint(&theirs.digests) && !is_lost
+                }
                 (Some(BackupOrigin { founded_unix_ms: Some(founded), .. }), None) => {
                     other.content.created_unix_ms >= *founded
                 }
@@ -116,6 +153,20 @@ mod tests {
         let others = [["key 1", "disk a"], ["key x", "disk x"], ["key 3", "disk a"]].map(of);
         let divided = of(["key 3", "disk b"]).divide(others.into_iter().enumerate().collect());
         assert_eq!((divided.own, divided.unrelated), (vec![0, 2], vec![1]));
+    }
+
+    #[test]
+    fn backups_from_after_a_snapshot_that_has_returned_are_not_continued() {
+        let of = |created, disk: &str, runs: &[[u64; 3]], log_end: u64| {
+            let history = json!({ "disk": disk, "runs": runs, "log_end": log_end });
+            backup(created, log_end, &json!({ "digests": ["key"], "history": history }))
+        };
+        // The snapshot is from run 1, at 50. The directory has grown far beyond what it has lost.
+        let (first, lost, returned) = ([1, 11, 0], [2, 22, 90], [2, 33, 50]);
+        let others = [of(1, "a", &[first], 40), of(2, "a", &[first], 60), of(3, "a", &[first, lost], 95)];
+        let others = others.into_iter().chain([of(4, "b", &[lost], 99), of(5, "a", &[first, returned], 70)]);
+        let divided = of(6, "a", &[first, returned], 900).divide(others.enumerate().collect());
+        assert_eq!((divided.own, divided.unrelated), (vec![0, 3, 4], vec![1, 2]));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::rules::cluster_config::usage::Usage;
 use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::codec::record::{digest_from, digest_to};
 use crate::storage::codec::{
-    CodecError, credentials, decode_message, encode_message, pb, protection, registration, required,
+    CodecError, credentials, decode_message, encode_message, losses, pb, protection, registration, required,
 };
 
 const COMMAND: &str = "a configuration command";
@@ -69,6 +69,7 @@ pub(crate) fn command_to(command: &ConfigCommand) -> pb::ControlCommand {
             To::EnableRegistration(pb::EnableRegistration { tenant: tenant.as_ref().map(ToString::to_string) })
         }
         ConfigChange::Protection(change) => To::Protection(protection::change_to(change)),
+        ConfigChange::Loss(change) => To::Loss(losses::change_to(change)),
         ConfigChange::Note { action, target } => {
             To::Note(pb::Note { action: action.as_str().to_owned(), target: target.clone() })
         }
@@ -122,6 +123,7 @@ pub(crate) fn command_from(command: pb::ControlCommand) -> Result<ConfigCommand,
             tenant: enable.tenant.as_deref().map(registration::tenant_from).transpose()?,
         },
         From::Protection(change) => ConfigChange::Protection(protection::change_from(change)?),
+        From::Loss(change) => ConfigChange::Loss(losses::change_from(change)?),
         From::Note(note) => ConfigChange::Note { action: action_from(&note.action, COMMAND)?, target: note.target },
     };
     Ok(ConfigCommand { signature: signature_from(command.signature.unwrap_or_default()), kind })

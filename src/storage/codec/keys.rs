@@ -78,6 +78,8 @@ pub const BOUNDS: &[u8] = &[0x85];
 pub const VERSION: &[u8] = &[0x86];
 /// Key of the switches to registration, in the same family.
 pub const REGISTRATION: &[u8] = &[0x87];
+/// Key of what is known of lost keys, in the same family.
+pub const LOSSES: &[u8] = &[0x88];
 /// Key of the keyring, in the same family.
 pub const KEYRING: &[u8] = &[0x7d];
 
@@ -97,7 +99,7 @@ const REVISION: u8 = 0x80;
 const SELECTION: u8 = 0x81;
 const TENANT: u8 = 0x82;
 const REGION: u8 = 0x83;
-const LAST_CONTROL: u8 = 0x87;
+const LAST_CONTROL: u8 = 0x88;
 const OUTBOX: u8 = 0xb0;
 
 /// The column family of a group's state in a generation. Each installed snapshot creates a new generation.
@@ -546,54 +548,4 @@ pub fn parse_expiry(bytes: &[u8]) -> Option<(LogTime, RecordKey)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn key() -> RecordKey {
-        RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse("order-1").unwrap() }
-    }
-
-    #[test]
-    fn names_come_back() {
-        assert_eq!(parse_in_progress(&in_progress(&key())), Some(key()));
-        let at = LogTime::from_unix_ms(77);
-        assert_eq!(parse_expiry(&expiry(at, &key())), Some((at, key())));
-        assert_eq!(entry_index(&entry(GroupId(3), 99)), Some(99));
-        assert_eq!(parse_in_progress(&[IN_PROGRESS]), None);
-        for (group, generation) in [(GroupId(3), 0), (GroupId(12_345), 1), (GroupId(0), u64::MAX)] {
-            assert_eq!(parse_family(&family(group, generation)), Some((group, generation)));
-        }
-        for name in ["", "p", "p3", "p0003.g", "p0003.g0", "p0003.g01", "log", "default", "p0003.g1.g1", "p+003"] {
-            assert_eq!(parse_family(name), None, "{name}");
-        }
-        assert_eq!(parse_expiry(&in_progress(&key())), None);
-        let endpoint = EndpointName::parse("POST /pay").unwrap();
-        assert_eq!(parse_record(&record(&key())), Some(key()));
-        assert_eq!(parse_usage(&usage(&key().tenant, &endpoint)), Some((key().tenant, endpoint)));
-        let home = HomeId::parse("eu").unwrap();
-        let sent = outbox(&home, Epoch(3), 258);
-        assert_eq!(parse_outbox(&sent), Some((home, Epoch(3), 258)));
-        assert_eq!((parse_outbox(&sent[..sent.len() - 1]), parse_outbox(&[&sent[..], &[0]].concat())), (None, None));
-    }
-
-    #[test]
-    fn an_outbox_is_read_in_the_order_of_its_stream() {
-        let (eu, far) = (HomeId::parse("eu").unwrap(), HomeId::parse("eu-2").unwrap());
-        let (start, end) = outbox_from(&eu, Epoch(3), 255);
-        let inside = [255, 256, u64::MAX].map(|position| outbox(&eu, Epoch(3), position));
-        assert!(inside.is_sorted() && inside.iter().all(|key| (&start..&end).contains(&key)));
-        let outside = [outbox(&eu, Epoch(3), 254), outbox(&eu, Epoch(4), 255), outbox(&far, Epoch(3), 255)];
-        assert!(outside.iter().all(|key| !(&start..&end).contains(&key)));
-    }
-
-    #[test]
-    fn keys_sort_by_their_numbers() {
-        assert!(expiry(LogTime::from_unix_ms(255), &key()) < expiry(LogTime::from_unix_ms(256), &key()));
-        let (start, end) = expiries(LogTime::default(), LogTime::from_unix_ms(256));
-        let inside = expiry(LogTime::from_unix_ms(255), &key());
-        assert!(start < inside && inside < end);
-        assert!(expiry(LogTime::from_unix_ms(256), &key()) > end);
-        assert!(entry(GroupId(1), u64::MAX).as_slice() < entries_end(GroupId(1)).as_slice());
-        assert!(entries_end(GroupId(1)).as_slice() < vote(GroupId(2)).as_slice());
-    }
-}
+mod tests;

@@ -22,6 +22,7 @@ pub mod cluster_config;
 pub mod credentials;
 pub mod ended;
 pub mod keys;
+pub mod losses;
 pub mod multi_region;
 pub mod payload;
 pub mod protection;

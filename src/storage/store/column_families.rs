@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use super::{Database, LogStore, StoreError, options, wal_check};
 use crate::base::ids::GroupId;
 use crate::storage::codec::{self, keys, pb};
+use crate::storage::store::SyncedLogEnd;
 use crate::storage::store::recent_rows::RecentRows;
 use crate::storage::store::record_scan::RunningScans;
-use crate::storage::store::write_back::SyncedLogEnd;
 
 /// Returns the family with that name. An error means that the database is damaged.
 pub(super) fn family<'a>(db: &'a Database, name: &str) -> Result<Arc<BoundColumnFamily<'a>>, StoreError> {
@@ -133,7 +133,7 @@ impl CurrentFamily {
             selected: RwLock::new(selected),
             recent: RwLock::default(),
             sealed_notify: Notify::new(),
-            synced_log_end: SyncedLogEnd::new(Ok(0)),
+            synced_log_end: SyncedLogEnd::default(),
             write_back: Mutex::default(),
             writer: Mutex::default(),
             outdating_writes: AtomicU64::new(0),

@@ -10,7 +10,7 @@ use crate::rules::cluster_config::protection::Protection;
 use crate::rules::cluster_config::state::{ClusterConfig, Revision};
 use crate::storage::codec::cluster_config as codec;
 use crate::storage::codec::keys::{self, RowKind};
-use crate::storage::codec::{credentials, protection, registration};
+use crate::storage::codec::{credentials, losses, protection, registration};
 
 impl GroupStore {
     /// The cluster configuration.
@@ -53,6 +53,9 @@ impl GroupStore {
         }
         if let Some(bytes) = self.row(keys::REGISTRATION)? {
             state.registration = registration::decode_switches(bytes)?;
+        }
+        if let Some(bytes) = self.row(keys::LOSSES)? {
+            state.losses = losses::decode(bytes)?;
         }
         Ok(state)
     }
@@ -112,6 +115,7 @@ impl GroupBatch {
                     (keys::cleanup(*id), cleanup.map(|cleanup| protection::encode_cleanup(*id, cleanup)))
                 }
                 ConfigWrite::Failover => (keys::FAILOVER.to_vec(), Some(codec::encode_failover(state.failover))),
+                ConfigWrite::Losses => (keys::LOSSES.to_vec(), Some(losses::encode(&state.losses))),
                 ConfigWrite::Bounds => {
                     (keys::BOUNDS.to_vec(), Some(codec::encode_replication_limits(state.replication_limits)))
                 }

@@ -412,7 +412,7 @@ impl GroupStore {
     }
 
     /// Makes everything written so far durable, except entries that a running group has applied before their sync. It calls
-    /// `seal` first, which waits for those.
+    /// `persist` instead, which waits for those.
     ///
     /// # Errors
     /// If the disk fails.

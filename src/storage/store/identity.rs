@@ -121,6 +121,27 @@ fn update(path: &Path, change: impl FnOnce(pb::Identity) -> pb::Identity) -> Res
     write(path, &change(read_identity(path)?.ok_or_else(missing)?))
 }
 
+/// Refuses a folder that has files and is no data directory, such as the parent of one. Hidden files do not count.
+///
+/// # Errors
+/// If it is such a folder.
+pub(crate) fn require_no_foreign_files(path: &Path) -> Result<(), String> {
+    // The start reports a folder that cannot be read.
+    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let names = Vec::from_iter(entries.map(|entry| entry.file_name().to_string_lossy().into_owned()));
+    if names.iter().any(|name| name.starts_with(FILE) || name == DATABASE) {
+        return Ok(());
+    }
+    match names.iter().filter(|name| !name.starts_with('.') && *name != "lost+found").min() {
+        None => Ok(()),
+        Some(name) => Err(format!(
+            "{} has other files, such as {name:?}, and no store: name the data directory itself, or an empty folder for a \
+             new store",
+            path.display()
+        )),
+    }
+}
+
 /// Reads the identity file, or creates the directory and its file for `expected`. A directory without an id gets
 /// that of `expected`.
 pub(super) fn read_or_create(path: &Path, expected: pb::Identity) -> Result<IdentityFile, StoreError> {

@@ -8,6 +8,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rocksdb::WriteBatch;
 use rocksdb::checkpoint::Checkpoint;
@@ -40,6 +41,14 @@ impl Drop for LiveCopy {
 }
 
 impl Store {
+    /// Copies the data directory of a running node, with everything that it has applied. `None` as for [`Self::copy_live`].
+    ///
+    /// # Errors
+    /// If the disk fails, is nearly full, or has failed for any group before.
+    pub(crate) async fn copy_applied(self: &Arc<Self>) -> Result<Option<LiveCopy>, StoreError> {
+        self.when_synced(Self::copy_live).await
+    }
+
     /// Copies the data directory, into itself. `None` if another copy exists, or the log is purged all the time: both
     /// pass. Blocks while the memtables are flushed.
     ///

@@ -138,8 +138,8 @@ mod tests {
             }
             // For half of the time the log stands still, and sealed tables pile up.
             match round % 200 {
-                50 => pending = Some(group.expect_sync(round.into())),
-                150 => pending.take().unwrap().confirm(),
+                50 => group.expect_sync((*pending.insert(round)).into()),
+                150 => group.synced_log_end().advance(u64::from(pending.take().unwrap()) + 1),
                 _ => {}
             }
             group.write(batch).unwrap();

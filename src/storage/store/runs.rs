@@ -7,6 +7,17 @@ use crate::storage::codec::{self, pb};
 
 const FILE: &str = "runs";
 
+impl pb::RunMark {
+    /// Whether a directory with these runs and this end of its log has never been at the mark. `false` if the mark is older
+    /// than all of the runs, since nothing shows it then.
+    pub(crate) fn is_missing_in(self, runs: &[pb::Run], log_end: u64) -> bool {
+        let mut since = runs.iter().skip_while(|run| run.number < self.number);
+        let Some(run) = since.next() else { return true };
+        let run_end = since.next().map_or(log_end, |next| next.log_start);
+        run.number == self.number && (run.id != self.id || run_end < self.log_end)
+    }
+}
+
 impl Store {
     /// Reads the file. The result is empty if there is none. Blocks.
     ///

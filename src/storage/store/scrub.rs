@@ -107,10 +107,9 @@ impl Store {
     /// The same while the groups run, whose last writes may still wait for the log.
     pub(crate) async fn running_scrub_point(self: &Arc<Self>) -> Result<ScrubPoint, StoreError> {
         let ended = |error: JoinError| StoreError::Disk(error.to_string());
-        let (before, after) = (Arc::clone(self), Arc::clone(self));
+        let before = Arc::clone(self);
         let point = platform::run_blocking(move || before.begin_scrub_point()).await.map_err(ended)??;
-        self.seal_all().await;
-        platform::run_blocking(move || after.finish_scrub_point(point)).await.map_err(ended)?
+        self.when_synced(move |store| store.finish_scrub_point(point)).await
     }
 
     /// Counts the writes that a scrub has to cover.

@@ -4,64 +4,57 @@
 //! it has at any moment, so it gets those rows only after the sync. Otherwise a power cut could leave a state that is ahead of
 //! its log, which looks like a log that has lost entries, and the node would refuse to start.
 
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 
 use rocksdb::{WriteBatch, WriteOptions};
-use tokio::sync::watch;
 
-use super::{GroupStore, Store, StoreError};
+use super::{GroupStore, Store, StoreError, SyncedLogEnd};
 use crate::base::platform;
 
-/// The index before which a group's log is known to be synced, or why its rows can no longer go to RocksDB.
-pub(super) type SyncedLogEnd = watch::Sender<Result<u64, StoreError>>;
-
-/// The sync of an applied entry. Its rows, and all later ones, stay out of RocksDB until it is confirmed.
-pub(crate) struct PendingSync {
-    synced: SyncedLogEnd,
-    /// `None` once it is confirmed.
-    log_end: Option<u64>,
-}
-
-impl PendingSync {
-    /// Reports that the entry and all before it are on this node's disk.
-    pub(crate) fn confirm(mut self) {
-        let log_end = self.log_end.take().unwrap_or_default();
-        self.synced.send_modify(|synced| synced.iter_mut().for_each(|end| *end = log_end.max(*end)));
-    }
-}
-
-impl Drop for PendingSync {
-    fn drop(&mut self) {
-        if self.log_end.is_some() {
-            fail(&self.synced, StoreError::Disk("an applied entry was not written to the log".to_owned()));
-        }
-    }
-}
-
 impl Store {
-    /// [`GroupStore::seal`] for all groups. One that has failed is skipped: RocksDB keeps an earlier state of it.
-    pub(crate) async fn seal_all(&self) {
+    /// Runs blocking work on the store once everything that the running groups have written so far may go to RocksDB. A copy
+    /// or a flush in it has all of that.
+    ///
+    /// # Errors
+    /// If the log of any group has failed: RocksDB then has an earlier state of it. Or that of the work.
+    pub(super) async fn when_synced<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
         for group in self.groups.keys() {
-            let _stopped_and_reported = self.group(*group).seal().await;
+            self.group(*group).seal().await?;
         }
+        let store = Arc::clone(self);
+        on_disk(move || work(&store)).await
     }
 }
 
 impl GroupStore {
-    /// Announces that the next batch includes the entry at `index`, which is not synced on this node yet.
-    pub(crate) fn expect_sync(&self, index: u64) -> PendingSync {
-        let log_end = index.saturating_add(1);
-        self.current.recent_mut().needed_log_end = log_end;
-        PendingSync { synced: self.current.synced_log_end.clone(), log_end: Some(log_end) }
+    /// How far the group's log is synced.
+    pub(crate) fn synced_log_end(&self) -> &SyncedLogEnd {
+        &self.current.synced_log_end
     }
 
-    /// Waits until everything that is written so far may go to RocksDB. A flush, a pin or a copy after it has all of that.
+    /// Announces that the next batch includes the entry at `index`, which is not synced on this node yet. Its rows, and all
+    /// later ones, stay out of RocksDB until it is.
+    pub(crate) fn expect_sync(&self, index: u64) {
+        self.current.recent_mut().needed_log_end = index.saturating_add(1);
+    }
+
+    /// Makes everything durable that a running group has written so far.
     ///
     /// # Errors
-    /// If the disk has failed.
-    pub(crate) async fn seal(&self) -> Result<(), StoreError> {
+    /// If the disk fails.
+    pub(crate) async fn persist(&self) -> Result<(), StoreError> {
+        self.seal().await?;
+        let store = self.clone();
+        on_disk(move || store.flush()).await
+    }
+
+    /// Waits until everything that is written so far may go to RocksDB.
+    async fn seal(&self) -> Result<(), StoreError> {
         let needed_log_end = self.seal_open_table();
-        self.wait_for_log(needed_log_end).await
+        self.synced_log_end().reach(needed_log_end).await
     }
 
     /// Writes sealed tables back as soon as they may be, until the disk fails. [`Self::has_room`] reports that.
@@ -70,7 +63,7 @@ impl GroupStore {
             self.current.sealed_notify.notified().await;
             while self.current.recent().sealed_count() > 0 {
                 if let Err(error) = self.wait_and_write_oldest().await {
-                    return fail(&self.current.synced_log_end, error);
+                    return self.synced_log_end().fail(error);
                 }
             }
         }
@@ -81,7 +74,7 @@ impl GroupStore {
     /// # Errors
     /// If the disk has failed.
     pub(crate) fn has_room(&self) -> Result<bool, StoreError> {
-        let synced_end = self.current.synced_log_end.borrow().clone()?;
+        let synced_end = self.synced_log_end().get()?;
         let recent = self.current.recent();
         Ok(!self.is_backlog_full() || (recent.needed_log_end <= synced_end && recent.sealed_count() == 0))
     }
@@ -93,7 +86,7 @@ impl GroupStore {
     pub async fn wait_for_room(&self) -> Result<(), StoreError> {
         // If the backlog is that of other groups, this one adds at most a table to it.
         let needed_log_end = if self.is_backlog_full() { self.current.recent().needed_log_end } else { 0 };
-        self.wait_for_log(needed_log_end).await?;
+        self.synced_log_end().reach(needed_log_end).await?;
         while self.is_backlog_full() && self.current.recent().sealed_count() > 0 {
             self.wait_and_write_oldest().await?;
         }
@@ -120,27 +113,17 @@ impl GroupStore {
         self.inner.log.backlog().bytes() > self.inner.max_backlog_bytes
     }
 
-    async fn wait_for_log(&self, needed_log_end: u64) -> Result<(), StoreError> {
-        let is_decided = |synced: &Result<u64, StoreError>| synced.as_ref().map_or(true, |end| *end >= needed_log_end);
-        if !is_decided(&self.current.synced_log_end.borrow()) {
-            // It fails only without a sender, and this store has one.
-            let _decided = self.current.synced_log_end.subscribe().wait_for(is_decided).await.is_ok();
-        }
-        self.current.synced_log_end.borrow().clone().map(drop)
-    }
-
     async fn wait_and_write_oldest(&self) -> Result<(), StoreError> {
         let needed_log_end = self.current.recent().oldest_sealed().map_or(0, |table| table.needed_log_end);
-        self.wait_for_log(needed_log_end).await?;
+        self.synced_log_end().reach(needed_log_end).await?;
         let store = self.clone();
-        let written = platform::run_blocking(move || store.write_oldest()).await;
-        written.map_err(|ended| StoreError::Disk(ended.to_string()))?
+        on_disk(move || store.write_oldest()).await
     }
 
     /// Writes the oldest sealed table, if its entries are synced. Readers find each row here or there at every moment.
     fn write_oldest(&self) -> Result<(), StoreError> {
         let _turn = self.current.write_back.lock().unwrap_or_else(PoisonError::into_inner);
-        let synced_end = self.current.synced_log_end.borrow().clone().unwrap_or_default();
+        let synced_end = self.synced_log_end().get()?;
         let oldest = self.current.recent().oldest_sealed().cloned();
         let Some(table) = oldest.filter(|table| table.needed_log_end <= synced_end) else { return Ok(()) };
         // Sorted, because RocksDB is faster if a row goes next to the one before it in memory.
@@ -167,9 +150,10 @@ impl GroupStore {
     }
 }
 
-/// Keeps the first error.
-fn fail(synced: &SyncedLogEnd, error: StoreError) {
-    synced.send_modify(|synced| *synced = synced.clone().and(Err(error)));
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    platform::run_blocking(work).await.map_err(|ended| StoreError::Disk(ended.to_string()))?
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use holdfast::base::ids::Digest;
 use holdfast::storage::backup;
 use holdfast::storage::codec::keys::{self, global};
 use holdfast::storage::codec::{
-    CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, payload, pb,
+    CodecError, batch, cluster_config, credentials, decode_message, encode_message, losses, multi_region, payload, pb,
     protection, record, registration, traffic,
 };
 use prost::Message;
@@ -34,6 +34,7 @@ pub fn rows(bytes: &[u8]) {
     again(bytes, cluster_config::decode_tenant, |(name, tenant)| cluster_config::encode_tenant(name, tenant).into());
     again(bytes, cluster_config::decode_region, |(name, region)| cluster_config::encode_region(name, region).into());
     again(bytes, cluster_config::decode_failover, |failover| cluster_config::encode_failover(*failover).into());
+    again(bytes, losses::decode, |known| losses::encode(known).into());
     again(bytes, cluster_config::decode_replication_limits, |bounds| {
         cluster_config::encode_replication_limits(*bounds).into()
     });

@@ -62,6 +62,7 @@ async fn soak_a_large_partition_is_replaced_and_restored() -> anyhow::Result<()>
     restore(second.place.data(), &["--from", &file.to_string_lossy()]).await?;
     let restored = second.command.run().await?;
     figures.note(format!("restore, until the node serves: {:.1?}", clock::now() - began))?;
+    crate::restore::accept_loss(restored.address()).await?;
     fill.check(&restored).await?;
     ensure!(replaced.failed == 0, "calls failed: {replaced}");
     restored.stop().await

@@ -48,6 +48,7 @@ mod in_force;
 mod keys;
 mod late_responses;
 mod limits;
+mod losses;
 mod malformed_responses;
 mod path_policies;
 mod process;

@@ -257,6 +257,7 @@ fn a_restore_of_several_regions_repeats_erasures_before_its_first_replay() -> an
         world.forget(&[1]).await;
         world.restore_with(1, vec![serde_json::from_str(&list)?]).await;
         world.start(&[1]).await;
+        crate::restore::accept_loss(world.api(1)?).await?;
         ensure!(!erased.is_replayed(regions.at(1)?).await?);
         until_done(world.api(1)?, 1).await?;
         ensure!(!erased.is_replayed(regions.at(1)?).await? && kept.is_replayed(regions.at(1)?).await?);

@@ -36,9 +36,22 @@ fn reports(world: &World, node: u64, kind: &str) -> bool {
     health.findings.iter().any(|finding| finding.kind.name == kind)
 }
 
-/// The latest position that any node could have told a client.
-fn position(world: &World) -> Option<u64> {
-    world.nodes().filter_map(|node| Some(world.running(node)?.groups().next()?.position())).max()
+/// The position that a client has after a new order, or after its refusal.
+async fn position(regions: &Regions) -> anyhow::Result<Option<u64>> {
+    let response = regions.at(1)?.reserve(ReserveCall::new(&uuid(), 1).message()).await;
+    Ok(response.map_err(|failure| anyhow!("{failure:?}"))?.epoch.map(|epoch| epoch.position))
+}
+
+/// Whether a node refuses a key of a tenant as in doubt, for a caller that has seen this position.
+async fn is_in_doubt(
+    regions: &Regions,
+    node: u64,
+    (tenant, key): (&str, &str),
+    seen: Option<u64>,
+) -> anyhow::Result<bool> {
+    let request = api::ReserveRequest { seen, tenant: tenant.to_owned(), ..ReserveCall::new(key, 2).message() };
+    let response = regions.at(node)?.reserve(request).await.map_err(|failure| anyhow!("{failure:?}"))?;
+    Ok(matches!(response.outcome, Some(api::reserve_response::Outcome::InDoubt(_))))
 }
 
 async fn place_orders(regions: &Regions) -> anyhow::Result<()> {
@@ -49,39 +62,59 @@ async fn place_orders(regions: &Regions) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_region_that_went_back_in_time_flags_the_clients_that_have_seen_more() -> anyhow::Result<()> {
-    for shape in [&["eu"], ONE_REGION] {
-        run_scenario_in(&Setting::new(1, shape), 1, async |regions| {
-            let world = &regions.world;
-            let nodes = Vec::from_iter(world.nodes());
-            let [key] = order_after_copy(&regions, &nodes).await?;
-            place_orders(&regions).await?;
-            let seen = position(world);
-            world.crash(&nodes).await;
-            world.start(&nodes).await;
-            regions.until_all_granted(1).await?;
-            ensure!(!is_flagged(&regions, &uuid(), seen).await?, "a power cut loses nothing");
+fn a_region_that_went_back_in_time_stops_the_tenant_of_a_client_that_has_seen_more() -> anyhow::Result<()> {
+    for (shape, has_grown) in [(&["eu"][..], false), (&["eu"], true), (ONE_REGION, false), (ONE_REGION, true)] {
+        run_scenario_in(
+            &Setting { severity: Severity::Critical, ..Setting::new(1, shape) },
+            1,
+            async move |regions| {
+                let world = &regions.world;
+                let nodes = Vec::from_iter(world.nodes());
+                let restart = async || {
+                    world.crash(&nodes).await;
+                    world.start(&nodes).await;
+                    sleep(2 * SEEN).await;
+                };
+                let [key] = order_after_copy(&regions, &nodes).await?;
+                let seen = position(&regions).await?;
+                restart().await;
+                ensure!(!is_flagged(&regions, &uuid(), seen).await?, "a power cut loses nothing");
 
-            world.forget(&nodes).await;
-            world.start(&nodes).await;
-            regions.until_all_granted(1).await?;
-            ensure!(is_flagged(&regions, &key, seen).await?, "a completed key is granted without the flag");
-            // Other callers get no flag, and their orders let the log grow beyond what that client has seen.
-            place_orders(&regions).await?;
-            place_orders(&regions).await?;
-            ensure!(!is_flagged(&regions, &uuid(), seen).await?);
-            sleep(SEEN).await;
-            ensure!(nodes.iter().all(|node| reports(world, *node, "went_back")));
-            ensure!(world.running(1).is_some_and(|region| region.health().judgement().is_well));
+                place_orders(&regions).await?;
+                let seen = position(&regions).await?;
+                world.forget(&nodes).await;
+                world.start(&nodes).await;
+                regions.until_all_granted(1).await?;
+                let known = uuid();
+                order(regions.at(1)?, &known).await?;
+                // Callers that remember nothing let the log grow beyond what that client has seen.
+                for _ in 0..3 * usize::from(has_grown) {
+                    place_orders(&regions).await?;
+                }
+                ensure!(is_in_doubt(&regions, 1, (TENANT, &key), seen).await?, "a completed key is granted again");
+                sleep(SEEN).await;
+                restart().await;
+                for node in &nodes {
+                    ensure!(
+                        is_in_doubt(&regions, *node, (TENANT, &key), None).await? && reports(world, *node, "went_back")
+                    );
+                    ensure!(
+                        !is_in_doubt(&regions, *node, ("other", &uuid()), None).await?,
+                        "another tenant is stopped"
+                    );
+                    ReserveCall::new(&known, 2).replayed(regions.at(*node)?).await?;
+                }
 
-            world.crash(&nodes).await;
-            world.restore(1).await;
-            world.start(&[1]).await;
-            regions.until_all_granted(1).await?;
-            ensure!(is_flagged(&regions, &uuid(), Some(u64::MAX)).await?);
-            ensure!(!reports(world, 1, "went_back"), "it asks for the restore that was just made");
-            Ok(())
-        })?;
+                regions.accept_loss(1).await?;
+                ensure!(is_flagged(&regions, &key, seen).await? && position(&regions).await? > seen);
+                sleep(SEEN).await;
+                ensure!(
+                    is_flagged(&regions, &uuid(), seen).await? && !reports(world, 1, "went_back"),
+                    "it has stopped again"
+                );
+                Ok(())
+            },
+        )?;
     }
     Ok(())
 }
@@ -114,8 +147,12 @@ fn a_leader_that_is_cut_off_takes_no_position_for_a_loss() -> anyhow::Result<()>
         let world = &regions.world;
         sleep(Duration::from_secs(10)).await;
         ensure!(leaders(world, 1).await? == [1]);
+        let seen = position(&regions).await?.map(|position| position + 100_000);
         world.links(&[1], turmoil::partition);
-        ensure!(is_flagged(&regions, &uuid(), Some(u64::MAX)).await.is_err() && !reports(world, 1, "went_back"));
+        ensure!(is_flagged(&regions, &uuid(), seen).await.is_err());
+        world.links(&[1], turmoil::repair);
+        sleep(SEEN).await;
+        ensure!(!reports(world, 1, "went_back"));
         Ok(())
     })
 }
@@ -141,12 +178,14 @@ async fn restart_majority(regions: &Regions) -> anyhow::Result<()> {
     regions.until_all_granted(1).await
 }
 
-async fn return_with_the_proof(world: &World) -> anyhow::Result<()> {
+/// And accepts the loss.
+async fn return_with_the_proof(regions: &Regions) -> anyhow::Result<()> {
+    let world = &regions.world;
     world.expect_refusal(2);
     world.start(&[2]).await;
     world.until_refused(2, "a leader has every committed entry").await?;
     sleep(SEEN).await;
-    Ok(())
+    regions.accept_loss(1).await
 }
 
 #[test]
@@ -160,7 +199,7 @@ fn a_snapshot_does_not_replace_the_entries_that_a_majority_has_forgotten() -> an
         }
         sleep(SEEN).await;
         restart_majority(&regions).await?;
-        return_with_the_proof(world).await?;
+        return_with_the_proof(&regions).await?;
         ensure!(is_flagged(&regions, &key, None).await?);
         Ok(())
     })
@@ -173,7 +212,7 @@ fn forgotten_keys_are_unknown_for_the_longest_retention() -> anyhow::Result<()> 
         let policy = "[policy.rare]\nendpoints = ['rare']\nseverity = 'high'\nretention = '30h'\n";
         policies::apply(world.api(1)?, 1, policy).await?;
         let key = forget_an_order(&regions).await?;
-        return_with_the_proof(world).await?;
+        return_with_the_proof(&regions).await?;
         for (hours, is_unknown) in [(53, true), (4, false)] {
             for _ in 0..hours {
                 environment::skip(NEARLY_AN_HOUR);

@@ -52,7 +52,7 @@ fn two_older_copies_form_no_majority() -> anyhow::Result<()> {
         world.until_refused(2, OLDER_COPY).await?;
         world.restore(3).await;
         world.start(&[3]).await;
-        regions.until_all_granted(3).await?;
+        regions.accept_loss(3).await?;
         expect_replayed(&regions, &[3], &keys).await
     })
 }
@@ -171,7 +171,7 @@ fn meet_a_leader_without_committed_entries(loses_power: bool) -> anyhow::Result<
         world.crash(&[3]).await;
         world.restore(2).await;
         world.start(&[2]).await;
-        regions.until_all_granted(2).await?;
+        regions.accept_loss(2).await?;
         expect_replayed(&regions, &[2], &keys).await
     })
 }
@@ -197,6 +197,9 @@ fn a_majority_that_has_forgotten_entries_flags_every_grant_until_a_restore() -> 
         sleep(SEEN).await;
         world.crash(&[1, 3]).await;
         world.start(&[1, 3]).await;
+        let refusal = until(regions.at(3)?, ReserveCall::new(&keys[0], 2), Some).await?;
+        ensure!(matches!(refusal, Outcome::InDoubt(_)), "{refusal:?}");
+        regions.accept_loss(3).await?;
         let retry = until(regions.at(3)?, ReserveCall::new(&keys[0], 2), granted).await?;
         ensure!(retry.possible_duplicate, "a forgotten key is granted without the flag");
         let is_reported = |node| {
@@ -208,7 +211,7 @@ fn a_majority_that_has_forgotten_entries_flags_every_grant_until_a_restore() -> 
         world.crash(&[1, 3]).await;
         world.restore(2).await;
         world.start(&[2]).await;
-        regions.until_all_granted(2).await?;
+        regions.accept_loss(2).await?;
         ensure!(!is_reported(2));
         expect_replayed(&regions, &[2], &keys).await
     })
@@ -295,7 +298,7 @@ fn former_nodes_do_not_run_beside_a_restored_one() -> anyhow::Result<()> {
             world.restore(3).await;
             world.links(&[2], turmoil::partition);
             world.start(&[3]).await;
-            regions.until_all_granted(3).await?;
+            regions.accept_loss(3).await?;
             world.links(&[2], turmoil::repair);
             world.until_refused(2, "restored without this node").await?;
             world.expect_refusal(1);

@@ -86,7 +86,7 @@ async fn require_flagged(regions: &Regions, node: u64, keys: impl Iterator<Item 
 async fn restore(regions: &Regions, node: u64) -> anyhow::Result<()> {
     regions.world.restore(node).await;
     regions.world.start(&[node]).await;
-    regions.until_all_granted(node).await?;
+    regions.accept_loss(node).await?;
     for home in regions.world.setting.homes() {
         order(regions.at(node)?, &regions.minted(node, home).await?).await?;
     }

@@ -57,6 +57,12 @@ impl Regions {
         Ok(())
     }
 
+    /// Admits callers after a restore or another loss, and waits until they are served.
+    pub(super) async fn accept_loss(&self, node: u64) -> anyhow::Result<()> {
+        crate::restore::accept_loss(self.world.api(node)?).await?;
+        self.until_all_granted(node).await
+    }
+
     /// The first node of the region that acts for a home in the first partition, according to `node`.
     pub(super) async fn acting(&self, node: u64, home: &str) -> anyhow::Result<u64> {
         let homes = operator::homes(&self.world, node).await?;

@@ -307,7 +307,7 @@ fn a_region_is_restored_from_a_backup() -> anyhow::Result<()> {
         regions.world.forget(&[3]).await;
         regions.world.restore(3).await;
         regions.world.start(&[3]).await;
-        regions.until_granted(3, "eu").await?;
+        regions.accept_loss(3).await?;
         ensure!(ReserveCall::new(&known, 2).replayed(eu).await? == answer, "it was in the backup");
         let again = ReserveCall::new(&gone, 2).granted(eu).await?;
         ensure!(

@@ -72,7 +72,7 @@ fn a_restored_node_that_has_never_served_yields_to_the_former_ones() -> anyhow::
             expect_no_start(world, 1, FORMER_NODE_RUNS).await?;
             world.restore(1).await;
             world.start(&[1]).await;
-            regions.until_all_granted(1).await?;
+            regions.accept_loss(1).await?;
             expect_no_start(world, 2, LEFT_BEHIND).await?;
             expect_replayed(&regions, &[1], &keys).await
         })?;
@@ -88,7 +88,7 @@ fn a_majority_that_a_restored_node_has_stopped_is_reinstated() -> anyhow::Result
             let keys = restore_by_mistake(&regions).await?;
             world.links(&[1], turmoil::partition);
             world.start(&[1]).await;
-            regions.until_all_granted(1).await?;
+            regions.accept_loss(1).await?;
             world.expect_refusal(2);
             world.expect_refusal(3);
             world.links(&[1], turmoil::repair);

@@ -41,7 +41,7 @@ impl GroupLog {
             last = Some(id);
         }
         if let Some(id) = last {
-            self.request_purge(id, Box::new(drop)).await?;
+            self.request_purge(id, Box::new(|_| ())).await?;
         }
         self.wait_purged().await
     }
@@ -60,8 +60,8 @@ impl GroupLog {
     pub(super) async fn request_purge(&self, id: EntryId, done: DurableCallback) -> io::Result<()> {
         let turn = Arc::clone(&self.purging).lock_owned().await;
         self.tail().size.purge(id.index);
-        let done = Box::new(move |is_synced| {
-            done(is_synced);
+        let done = Box::new(move |written: Result<(), &str>| {
+            done(written);
             drop(turn);
         });
         self.log.send(self.group, LogWrite::Purge { id: entry_id_to(&id), done }).await

@@ -76,7 +76,7 @@ struct ManualLog {
 fn manual_log() -> ManualLog {
     let directory = TempDir::new().unwrap();
     let (thread, handle) = ManualLogWriter::new(open_store(directory.path()).log());
-    let log = GroupLog::open(PARTITION, handle).unwrap();
+    let log = GroupLog::open(PARTITION, handle, SyncedLogEnd::default()).unwrap();
     ManualLog { _directory: directory, thread, log }
 }
 
@@ -119,7 +119,7 @@ fn waiting_for_a_sync_ends_when_the_entry_is_on_the_disk() {
 
 fn applier_with_manual_log(store: &Store) -> (ManualLogWriter, GroupLog, EntryApplier) {
     let (thread, handle) = ManualLogWriter::new(store.log());
-    let log = GroupLog::open(PARTITION, handle).unwrap();
+    let log = GroupLog::open(PARTITION, handle, store.group(PARTITION).synced_log_end().clone()).unwrap();
     let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
     let applier = EntryApplier::open(store.group(PARTITION), hooks, log.clone(), region(), Default::default()).unwrap();
     (thread, log, applier)
@@ -282,7 +282,7 @@ fn a_hole_is_damage() {
     }
     store.write(batch).unwrap();
     let (mut thread, handle) = ManualLogWriter::new(store);
-    let mut log = GroupLog::open(PARTITION, handle).unwrap();
+    let mut log = GroupLog::open(PARTITION, handle, SyncedLogEnd::default()).unwrap();
     let error = |log: &mut GroupLog, range| now(log.try_get_log_entries::<Range<u64>>(range)).unwrap_err().to_string();
     assert!(error(&mut log, 0..5).contains("no entry 2"));
     assert!(error(&mut log, 2..4).contains("no entry 2"), "it is the first of the range");
@@ -316,7 +316,7 @@ fn a_read_returns_one_version_of_the_log() {
     append(&mut log, (0..4).map(|index| blank(1, index)).collect());
     thread.write_one();
     // After a restart, entries that may still be truncated are not in memory.
-    let mut log = GroupLog::open(PARTITION, log.log.clone()).unwrap();
+    let mut log = GroupLog::open(PARTITION, log.log.clone(), SyncedLogEnd::default()).unwrap();
     append(&mut log, (4..6).map(|index| blank(1, index)).collect());
     thread.write_one();
     assert_eq!(log.tail().memory_start(), 4, "some entries are only on the disk, others in memory");
@@ -392,7 +392,7 @@ fn an_entry_keeps_its_receive_time_until_another_process_reads_it() {
         batch.received_at
     };
     assert_eq!(received_at(log.clone()), before);
-    let reopened = GroupLog::open(PARTITION, log.log.clone()).unwrap();
+    let reopened = GroupLog::open(PARTITION, log.log.clone(), SyncedLogEnd::default()).unwrap();
     assert!(received_at(reopened) > before);
 }
 

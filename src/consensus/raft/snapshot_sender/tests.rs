@@ -463,7 +463,7 @@ async fn a_log_that_begins_after_the_state_is_refused() {
     batch.put_entry(PARTITION, position + 1, codec::encode_message(&entry));
     store.log().write(batch).unwrap();
     let (log, handle) = LogThread::start(store.log()).unwrap();
-    let group_log = GroupLog::open(PARTITION, handle).unwrap();
+    let group_log = GroupLog::open(PARTITION, handle, Default::default()).unwrap();
     assert_eq!(group_log.log_bounds().last.map(|id| id.index), Some(position + 3), "the log ends at the purged entry");
     drop(group_log);
     log.join().await;

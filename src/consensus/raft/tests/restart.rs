@@ -38,7 +38,7 @@ async fn run_until_crash(directory: &Path, on_write: impl Fn(GroupId) + Clone + 
         timeout(WAIT_LIMIT, group.leadership().wait_for(|now| now.leads)).await.unwrap().unwrap();
         group.propose(LogOperation::Tick).await.unwrap();
         // As a member of a larger group does. It then applies its log before it runs.
-        group.log.after_sync(group.state().applied, None).await.unwrap();
+        group.log.mark_committed(group.state().applied.unwrap()).await.unwrap();
         group.shutdown().await;
     }
     tasks.shutdown().await;

@@ -30,7 +30,7 @@ impl StoreBuilder<Types, GroupLog, EntryApplier, Resources> for Builder {
         let directory = TempDir::new().unwrap();
         let store = open_store(directory.path());
         let (thread, handle) = LogThread::start(store.log()).unwrap();
-        let log = GroupLog::open(GroupId(0), handle).unwrap();
+        let log = GroupLog::open(GroupId(0), handle, store.group(GroupId(0)).synced_log_end().clone()).unwrap();
         let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
         let machine =
             EntryApplier::open(store.group(GroupId(0)), hooks, log.clone(), region(), Default::default()).unwrap();

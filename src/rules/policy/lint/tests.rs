@@ -47,6 +47,7 @@ const PLANTED: &[(Code, &str, &str)] = &[
          severity = \"critical\"\n",
     ),
     (Code::CatchAllLowersDefault, HIGH, "[policy.b]\nendpoints = [\"*\"]\nseverity = \"medium\""),
+    (Code::EndpointInvalid, HIGH, "[policy.b]\nendpoints = [\"POST /a, POST /b\"]\nseverity = \"high\""),
     (Code::EndpointMatchesNothing, HIGH, "[policy.b]\nendpoints = [\"/v1/charges\"]\nseverity = \"high\""),
     (
         Code::EquallySpecific,

@@ -109,7 +109,7 @@ impl Caller {
     /// gets its own, definite refusal.
     pub(in crate::serving::api) async fn session_expired(self) {
         let Some(caller) = self.0.filter(|caller| caller.gate.is_enforced) else { return std::future::pending().await };
-        while caller.decide(Permission::FinishGrant, None).is_ok()
+        while caller.decide(Attempt::new(Permission::FinishGrant)).is_ok()
             && caller.identity.jwt().is_none_or(|jwt| jwt.check(0, clock::wall_unix_ms()).is_ok())
         {
             tokio::time::sleep(SESSION_CHECK_PERIOD).await;
@@ -121,9 +121,14 @@ impl Caller {
     pub(in crate::serving::api) fn check(&self, attempt: Attempt<'_>) -> Result<(), ApiError> {
         let Some(caller) = &self.0 else { return Ok(()) };
         let Attempt { permission, tenant, client_version } = attempt;
-        let Err(refusal) = caller.decide(permission, tenant) else { return Ok(()) };
+        let Err(refusal) = caller.decide(attempt) else { return Ok(()) };
         let (error, enforced) = (ApiError::from(refusal), caller.gate.is_enforced);
-        metrics::count_access_refusal(tenant.unwrap_or_default(), client_version, error.code().facts().code, enforced);
+        metrics::count_access_refusal(
+            tenant.unwrap_or_default(),
+            client_version.unwrap_or_default(),
+            error.code().facts().code,
+            enforced,
+        );
         let count = caller.gate.refusal_log.lock().unwrap_or_else(PoisonError::into_inner).count();
         if let Some(count) = count {
             let (name, address) = (self.name(), caller.address.map(tracing::field::display));
@@ -135,7 +140,8 @@ impl Caller {
 
     /// Whether the caller is served what needs a permission for a tenant. For filtering lists: nothing is counted.
     pub(crate) fn may(&self, permission: Permission, tenant: &str) -> bool {
-        self.0.as_ref().is_none_or(|caller| !caller.gate.is_enforced || caller.decide(permission, Some(tenant)).is_ok())
+        let attempt = Attempt { tenant: Some(tenant), ..Attempt::new(permission) };
+        self.0.as_ref().is_none_or(|caller| !caller.gate.is_enforced || caller.decide(attempt).is_ok())
     }
 
     /// Replaces the actor that a request names with the caller: `NAME`, or `NAME for ACTOR`.
@@ -149,9 +155,14 @@ impl Caller {
 }
 
 impl CheckedCaller {
-    fn decide(&self, permission: Permission, tenant: Option<&str>) -> Result<(), AccessRefusal> {
+    fn decide(&self, attempt: Attempt<'_>) -> Result<(), AccessRefusal> {
         let config = self.gate.router.region().cluster_config();
-        self.identity.authorize(&config.credentials, permission, tenant, clock::wall_unix_ms())
+        self.identity.authorize(&config.credentials, attempt.permission, attempt.tenant, clock::wall_unix_ms())?;
+        let is_suspended = self.name.as_ref().is_some_and(|name| config.losses.suspends(name, attempt.permission));
+        match is_suspended && !matches!(self.identity, Identity::AdminSocket) && !attempt.is_refused_later() {
+            true => Err(AccessRefusal::Restored),
+            false => Ok(()),
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use self::Rule::{Needs, OnKey, Public};
 use crate::rules::cluster_config::access::Permission::{
     self, BackUp, Discover, FinishGrant, ListConflicts, Operate, ReadPolicies, Recover, UseKeys, View,
 };
+use crate::rules::cluster_config::losses::RECONCILE_CLIENT;
 
 /// Who may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +60,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/Upgrade", Needs(View)),
     ("/holdfast.v1.Admin/RotateClusterKey", Needs(Operate)),
     ("/holdfast.v1.Admin/AcceptClock", Needs(Operate)),
+    ("/holdfast.v1.Admin/AcceptLoss", Needs(Operate)),
     ("/holdfast.v1.Admin/ChangeMembers", Needs(Operate)),
     ("/holdfast.v1.Admin/TransferLeadership", Needs(Operate)),
     ("/holdfast.v1.Admin/Snapshot", Needs(Operate)),
@@ -142,8 +144,8 @@ pub(in crate::serving::api) trait KeyRequest {
 pub(in crate::serving::api) struct Attempt<'a> {
     pub(in crate::serving::api) permission: Permission,
     pub(in crate::serving::api) tenant: Option<&'a str>,
-    /// For the count of refusals. Only a Reserve has one.
-    pub(in crate::serving::api) client_version: &'a str,
+    /// Only a Reserve and a Peek have one.
+    pub(in crate::serving::api) client_version: Option<&'a str>,
 }
 
 macro_rules! key_requests {
@@ -152,7 +154,7 @@ macro_rules! key_requests {
             const PERMISSION: Permission = $permission;
 
             fn attempt(&self) -> Attempt<'_> {
-                Attempt { tenant: Some(&self.tenant), $(client_version: &self.$version,)? ..Attempt::new($permission) }
+                Attempt { tenant: Some(&self.tenant), $(client_version: Some(&self.$version),)? ..Attempt::new($permission) }
             }
         })*
     };
@@ -190,7 +192,14 @@ impl<'a> From<&'a Call> for Attempt<'a> {
 impl Attempt<'_> {
     /// An attempt that names no tenant.
     pub(in crate::serving::api) const fn new(permission: Permission) -> Self {
-        Self { permission, tenant: None, client_version: "" }
+        Self { permission, tenant: None, client_version: None }
+    }
+
+    /// Whether a closed cluster refuses it after this check, with an outcome that callers retry. The head of a request does
+    /// not show whether it is a Reserve, so it waits for the check of its message.
+    pub(super) fn is_refused_later(&self) -> bool {
+        let is_of_caller = |version: &str| !version.starts_with(RECONCILE_CLIENT);
+        self.permission == UseKeys && (self.tenant.is_none() || self.client_version.is_some_and(is_of_caller))
     }
 }
 

@@ -30,7 +30,7 @@ macro_rules! signed_requests {
 }
 
 signed_requests! {
-    AcceptClockRequest AddRegionRequest ApplyPoliciesRequest ChangeMembersRequest ChangeTenantRequest
+    AcceptClockRequest AcceptLossRequest AddRegionRequest ApplyPoliciesRequest ChangeMembersRequest ChangeTenantRequest
     CreateCredentialRequest CreateTenantRequest DeclareLostRequest DrainRegionRequest EnableRegistrationRequest
     EraseRequest FinishUpgradeRequest MoveHomeRequest MoveTenantRequest NoteDrillRequest RemoveRegionRequest
     RevokeCredentialRequest RotateClusterKeyRequest RotateDataKeysRequest SetBoundsRequest SetFailoverRequest

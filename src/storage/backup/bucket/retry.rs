@@ -31,8 +31,15 @@ impl ProviderState {
     /// Whether the same request may succeed later.
     pub(super) fn is_transient(&self, error: &object_store::Error) -> bool {
         let causes = || std::iter::successors(error.source(), |&cause| cause.source());
-        match causes().find_map(|cause| cause.downcast_ref::<RetryError>()?.status()) {
-            Some(status) => matches!(status.as_u16(), 408 | 429 | 500 | 502..),
+        let refusal = causes().find_map(|cause| cause.downcast_ref::<RetryError>()).filter(|it| it.status().is_some());
+        // The client's type for the error of one object in a batch is private, and its text ends with the code.
+        let is_of_object = |code| error.to_string().contains(&format!("(code: {code})"));
+        match refusal {
+            Some(refusal) => {
+                matches!(refusal.status().map(|status| status.as_u16()), Some(408 | 429 | 500 | 502..))
+                    || refusal.body().is_some_and(|body| body.contains("<Code>RequestTimeout</Code>"))
+            }
+            None if ["InternalError", "ServiceUnavailable", "SlowDown"].into_iter().any(is_of_object) => true,
             None => self.has_answered.load(Ordering::Relaxed) && causes().any(|cause| cause.is::<HttpError>()),
         }
     }

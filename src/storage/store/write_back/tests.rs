@@ -16,9 +16,19 @@ fn open(directory: &TempDir) -> (Store, GroupStore) {
     (store, group)
 }
 
+/// The sync of an applied entry.
+struct PendingSync(SyncedLogEnd, u64);
+
+impl PendingSync {
+    fn confirm(self) {
+        self.0.advance(self.1 + 1);
+    }
+}
+
 /// Applies an entry that fills a table, before its sync.
 fn apply_unsynced(group: &GroupStore, index: u8) -> PendingSync {
-    let pending = group.expect_sync(index.into());
+    group.expect_sync(index.into());
+    let pending = PendingSync(group.synced_log_end().clone(), index.into());
     let applied = Some(pb::LogId { term: 1, node_id: 1, index: index.into() });
     let mut batch = GroupBatch::default();
     batch.put([u8::MAX, index], vec![index; group.inner.recent_bytes]);
@@ -66,8 +76,32 @@ async fn a_seal_waits_for_the_entries_before_it_and_for_no_later_one() {
     sealing.await.unwrap();
     group.flush().unwrap();
     assert_eq!(index_of(group.stored_state().unwrap()), Some(1));
-    drop(second);
+    second.0.fail(StoreError::Disk("no space".to_owned()));
     assert!(group.seal().await.is_err() && group.wait_for_room().await.is_err(), "the log has failed");
+}
+
+#[tokio::test]
+async fn a_copy_has_all_that_was_applied_or_fails() {
+    // The log of either group fails before the copy is requested, while it waits, or never.
+    for (group, fails_at) in [0, 1].into_iter().flat_map(|group| [0, 1, 2].map(|step| (GroupId(group), step))) {
+        let directory = TempDir::new().unwrap();
+        let store = Arc::new(open(&directory).0);
+        let (group, failure) = (store.group(group), StoreError::Disk("no space".to_owned()));
+        let pending = apply_unsynced(&group, 1);
+        if fails_at == 0 {
+            pending.0.fail(failure.clone());
+        }
+        let mut copying = Box::pin(store.copy_applied());
+        let copied = match (&mut copying).now_or_never() {
+            Some(copied) => copied,
+            None if fails_at == 1 => (pending.0.fail(failure.clone()), copying.await).1,
+            None => (pending.confirm(), copying.await).1,
+        };
+        assert_eq!(copied.map(|copy| copy.is_some()), if fails_at == 2 { Ok(true) } else { Err(failure) });
+        assert_eq!(index_of(group.stored_state().unwrap()), (fails_at == 2).then_some(1));
+        let others = [store.running_scrub_point().await.map(drop), group.persist().await, group.flush()];
+        assert!(others.iter().all(|result| result.is_ok() == (fails_at == 2)), "{others:?}");
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,154 @@
+//! Notices that all nodes of a cluster have gone back in time together, for example to snapshots of their volumes, and says
+//! whose keys wait for an operator after any loss (R24).
+//!
+//! No node can know of such a loss, but a client can: each Reserve has the highest position of the log that its client has
+//! seen, and a leader has every committed entry. The position is not signed, so it stops only the tenant of its call.
+//! Otherwise one faulty client could disturb every tenant.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId, TenantId};
+use crate::base::limits;
+use crate::region::calls::{Located, ReserveCall, ReserveOutcome};
+use crate::region::partition::Partition;
+use crate::rules::cluster_config::losses::RECONCILE_CLIENT;
+use crate::rules::cluster_config::positions::{PositionOrigin, Seen};
+
+/// The clients that have seen entries which this node lacks as the leader.
+#[derive(Default)]
+pub(crate) struct ClientsAhead {
+    /// The tenants that this node has stopped, until the cluster configuration has them.
+    pub(crate) unrecorded: watch::Sender<BTreeSet<(PositionOrigin, TenantId)>>,
+    /// Before version 17 of the cluster, in which such a client may as well be of another cluster, and stops nothing.
+    last: Mutex<Option<(ClientAhead, Monotonic)>>,
+}
+
+/// Names such a client, because its own mistake may be the cause.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClientAhead {
+    pub(crate) tenant: String,
+    /// The `client_version` of its call.
+    pub(crate) version: String,
+}
+
+/// How this node's log compares with what a caller has seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    /// It has applied that.
+    Applied,
+    /// It may not have, so only a confirmed leader responds.
+    Unapplied,
+    /// It lacks that, by positions from this origin. If this node leads, the entries are lost.
+    Missing(PositionOrigin),
+}
+
+impl ClientsAhead {
+    /// The last client that has stopped nothing, for as long as that is reported.
+    pub(crate) fn recent(&self, now: Monotonic) -> Option<ClientAhead> {
+        let (client, at) = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (now.since(at) < Duration::from_millis(limits::CLIENT_AHEAD_MS)).then_some(client)
+    }
+
+    /// Reports a caller whose entries are missing. A majority has to have confirmed this node's term since: a deposed leader
+    /// lacks the entries of its successor, although nothing is lost.
+    pub(super) fn report(&self, call: &ReserveCall, partition: &Partition, origin: PositionOrigin) {
+        let (tenant, now) = (&call.key.tenant, clock::monotonic());
+        let is_new = if origin.exists() {
+            !partition.homes.cluster_config().losses.stopped.contains(tenant)
+                && self.unrecorded.send_if_modified(|stopped| {
+                    stopped.len() < limits::MAX_TENANTS && stopped.insert((origin, tenant.clone()))
+                })
+        } else {
+            let is_new = self.recent(now).is_none();
+            let client = ClientAhead { tenant: tenant.to_string(), version: call.client_version.clone() };
+            *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((client, now));
+            is_new
+        };
+        if is_new {
+            tracing::error!(
+                %tenant,
+                client = call.client_version,
+                partition = %partition.id(),
+                "a client has seen more of the log than its leader has, so the cluster may have lost data: see \
+                 docs/operations/outdated-data.md"
+            );
+        }
+    }
+
+    /// Whether the tenant's keys without an answer are in doubt until an operator accepts a loss.
+    pub(super) fn awaits_operator(&self, tenant: &TenantId, partition: &Partition) -> bool {
+        let config = partition.homes.cluster_config();
+        let losses = &config.losses;
+        let is_unrecorded = |(origin, stopped): &(_, TenantId)| *origin == losses.origin && stopped == tenant;
+        losses.is_closed
+            || losses.stopped.contains(tenant)
+            || self.unrecorded.borrow().iter().any(is_unrecorded)
+            || losses.origin.exists()
+                && partition.group.lost_entries().is_some_and(|lost| lost.node_id != losses.accepted_witness)
+    }
+}
+
+impl ReserveCall {
+    /// Whether its grant executes nothing, and keeps a lost key from running again.
+    pub(super) fn is_seal(&self) -> bool {
+        self.client_version.starts_with(RECONCILE_CLIENT)
+    }
+}
+
+impl Partition {
+    /// The outcome of a Reserve in a restored cluster that is not open yet. Unlike an error, it opens no gate.
+    pub(super) fn refuse_while_closed(&self, home: HomeId) -> Located<ReserveOutcome> {
+        let shared = self.global_view.as_ref().and_then(|view| view.epoch(&home));
+        let epoch = shared.or(self.group.regional_home(&home).open).unwrap_or(Epoch::FIRST);
+        let retry_after = Duration::from_millis(limits::LOSS_RETRY_MS);
+        Located { outcome: ReserveOutcome::InDoubt { retry_after }, location: self.location(home, epoch) }
+    }
+
+    /// Compares this node's log with what a caller has seen.
+    pub(super) fn compare_with_seen(&self, call: &ReserveCall) -> Comparison {
+        let Some(position) = call.seen_position else { return Comparison::Applied };
+        let (config, applied) = (self.homes.cluster_config(), self.group.position());
+        let origin = config.losses.origin;
+        let (index, mark) = match origin.read(self.id(), position, applied) {
+            Seen::Earlier => return Comparison::Applied,
+            Seen::Foreign => return Comparison::Unapplied,
+            Seen::Entry { index, mark } => (index, mark),
+        };
+        // The applied position would not do: a follower may apply an entry before its leader does.
+        let is_missing = match index > applied {
+            true => index > self.group.last_index(),
+            false => mark.zip(self.group.early_mark(index)).is_some_and(|(seen, own)| seen != own),
+        };
+        // Regions have one origin. Without any, the position may also be from before a move of the tenant or a restore.
+        let may_be_of_other_log = || {
+            let has_moved = config.tenants.get(&call.key.tenant).is_some_and(|tenant| tenant.last_move.is_some());
+            self.global_view.is_some()
+                || !origin.exists() && (has_moved || self.group.state().restore_hides_for_ms() > 0)
+        };
+        match index > applied {
+            _ if is_missing && !may_be_of_other_log() => Comparison::Missing(origin),
+            true => Comparison::Unapplied,
+            false => Comparison::Applied,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_is_reported_for_a_limited_time() {
+        let at = |ms| Monotonic::at(Duration::from_millis(ms));
+        let client = ClientAhead { tenant: "shop".to_owned(), version: "web/1".to_owned() };
+        let last = Mutex::new(Some((client.clone(), at(0))));
+        let clients = ClientsAhead { last, ..ClientsAhead::default() };
+        assert_eq!(clients.recent(at(limits::CLIENT_AHEAD_MS - 1)), Some(client));
+        assert_eq!(clients.recent(at(limits::CLIENT_AHEAD_MS)), None);
+    }
+}
