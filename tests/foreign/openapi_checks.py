@@ -27,6 +27,8 @@ def is_said(code: str, field: str, body: dict) -> bool:
     if code == "token-invalid":
         # Those that the schema's texts make are no token, and one that was granted is another key's.
         return True
+    if code == "verdict-invalid" and field == "envelope.status":
+        return body["envelope"]["status"] < 200
     if code == "key-invalid":
         return body.get("key", "").startswith("hf1.")
     if field in ("after", "id"):

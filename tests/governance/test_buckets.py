@@ -211,7 +211,7 @@ def test_a_passing_failure_without_a_5xx_is_retried(
     site: Site, provider: Provider, method: str, status: int, text: str
 ) -> None:
     site.order("first")
-    site.back_up()
+    first = site.back_up().removeprefix("s3://backups/")
     failures = [(status, text)]
 
     def refusal(request: BaseHTTPRequestHandler) -> tuple[int, str] | None:
@@ -219,11 +219,10 @@ def test_a_passing_failure_without_a_5xx_is_retried(
         # S3 names the object that it has not deleted, here that of the first backup.
         return answer and (answer[0], answer[1].replace("<Key>k<", f"<Key>{first}<"))
 
-    (first,) = (name for name in site.objects() if name.endswith(".json") and "holdfast-2" in name)
     provider.refusal = refusal
     second = run([site.node.program, *site.command()], env=site.s3.environment(provider.port))
     assert (failures, "retrying for up to" in second.stderr) == ([], True), second.stderr
-    assert first not in site.objects()
+    assert first not in site.objects("")
 
 
 def test_object_lock_works_with_the_variable_that_the_error_names(site: Site, provider: Provider) -> None:

@@ -43,6 +43,7 @@ pub struct Grant {
     checkpoint: Option<Checkpoint>,
     possible_duplicate: bool,
     /// If the lease ends without an outcome, the key is held.
+    #[cfg(any(feature = "saga", feature = "tower"))]
     pub(super) holds: bool,
     repeated: bool,
     lease: Duration,
@@ -111,6 +112,7 @@ impl Grant {
             attempt: granted.attempt,
             checkpoint: granted.checkpoint.map(Checkpoint::from_message),
             possible_duplicate: granted.possible_duplicate,
+            #[cfg(any(feature = "saga", feature = "tower"))]
             holds: granted.holds,
             repeated: granted.repeated,
             lease: from_millis(granted.lease_ms),

@@ -31,9 +31,11 @@ struct ListQuery {
     /// Only keys with this cause, or whose cause has this first word, such as `timeout`.
     cause: Option<String>,
     /// Only keys whose last request began at this log time or later.
-    since_unix_ms: Option<u64>,
+    #[param(minimum = 0)]
+    since_unix_ms: Option<i64>,
     /// Only keys whose last request began before this log time.
-    until_unix_ms: Option<u64>,
+    #[param(minimum = 0)]
+    until_unix_ms: Option<i64>,
     /// `next` of the previous page.
     after: Option<String>,
     /// Keys in the page. The default is 100.
@@ -202,6 +204,14 @@ pub(super) async fn list_keys(
         Some(ListedState::Completed) => v1::KeyState::Completed,
     };
     let (endpoint, after) = (endpoint.unwrap_or_default(), after.unwrap_or_default());
+    let moment = |field, unix_ms: Option<i64>| {
+        let detail = |_| format!("{field} is negative: send milliseconds since the Unix epoch");
+        u64::try_from(unix_ms.unwrap_or_default()).map_err(detail).map_err(|detail| ApiError::Input {
+            code: Code::InputInvalid,
+            field,
+            detail,
+        })
+    };
     let request = v1::ListKeysRequest {
         tenant,
         state: state.into(),
@@ -211,8 +221,8 @@ pub(super) async fn list_keys(
         limit,
         failed,
         cause: cause.unwrap_or_default(),
-        since_unix_ms: since_unix_ms.unwrap_or_default(),
-        until_unix_ms: until_unix_ms.unwrap_or_default(),
+        since_unix_ms: moment("since_unix_ms", since_unix_ms)?,
+        until_unix_ms: moment("until_unix_ms", until_unix_ms)?,
     };
     let page = app.queries.list(&caller, request).await?;
     Ok(Json(KeysAnswer { keys: summaries(page.keys)?, next: nonempty(page.next) }))

@@ -254,7 +254,7 @@ pub(super) struct ResolveRequest {
     #[schema(value_type = Reason)]
     reason: String,
     /// Corrects a stored failure or an earlier verdict: the `revision` of the record that the operator inspected.
-    #[schema(value_type = Option<u32>)]
+    #[schema(value_type = Option<u64>, maximum = 4_294_967_295_u64)]
     corrects: Option<WholeNumber<u32>>,
 }
 
