@@ -4,7 +4,8 @@
 
 use std::borrow::Cow;
 
-/// Stands for one segment of a path in a normalised pattern. No endpoint name contains it.
+/// Stands for a parameter in a normalised pattern: one segment of a path, or the part of one that is not written out.
+/// No endpoint name contains it.
 pub(super) const SEGMENT: char = '\0';
 
 /// Normalises a name of the form "method path": upper-case method, no blanks around the two. Other names only lose
@@ -36,7 +37,12 @@ pub fn normalize_pattern(text: &str) -> String {
         match segment_kind(segment) {
             SegmentKind::Any if at > 0 => compared.push(SEGMENT),
             SegmentKind::Rest if at > 0 => compared.push('*'),
-            SegmentKind::Any | SegmentKind::Rest | SegmentKind::Text => compared.push_str(segment),
+            SegmentKind::Part { before, after } if at > 0 => {
+                compared.extend([before, SEGMENT.encode_utf8(&mut [0; 4]), after])
+            }
+            SegmentKind::Any | SegmentKind::Rest | SegmentKind::Part { .. } | SegmentKind::Text => {
+                compared.push_str(segment)
+            }
         }
     }
     if !compared.contains('*') && compared.ends_with('/') {
@@ -46,29 +52,33 @@ pub fn normalize_pattern(text: &str) -> String {
 }
 
 /// What a segment of a pattern matches.
-enum SegmentKind {
+enum SegmentKind<'a> {
     /// Any one segment.
     Any,
     /// The rest of the path.
     Rest,
+    /// A segment that begins and ends with these texts, and has more between them.
+    Part { before: &'a str, after: &'a str },
     /// Only itself.
     Text,
 }
 
-/// Parses a segment in the syntax of OpenAPI (`{id}`), the gateway (`{id}`, `{*rest}`), Express and Rails (`:id`), or
+/// Parses a segment in the syntax of OpenAPI (`{id}`, `{id}.json`), the gateway (`{id}`, `{*rest}`), Express and Rails (`:id`), or
 /// Flask and Django (`<id>`, `<int:id>`).
-fn segment_kind(segment: &str) -> SegmentKind {
+fn segment_kind(segment: &str) -> SegmentKind<'_> {
     let within = |open: char, close: char| segment.strip_prefix(open)?.strip_suffix(close);
     let is_word = |text: &str| {
         text.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))
     };
-    if let Some(inner) = within('{', '}') {
-        return match inner.strip_prefix('*') {
-            Some(name) if is_word(name) => SegmentKind::Rest,
-            None if !inner.contains(['{', '}', '*']) => SegmentKind::Any,
-            Some(_) | None => SegmentKind::Text,
-        };
+    if within('{', '}').and_then(|inner| inner.strip_prefix('*')).is_some_and(is_word) {
+        return SegmentKind::Rest;
+    }
+    // Several parameters in one segment, as in `{owner}-{name}`, count as one.
+    if let Some((before, rest)) = segment.split_once('{')
+        && let Some((_, after)) = rest.rsplit_once('}')
+    {
+        return if segment.contains('*') { SegmentKind::Text } else { SegmentKind::Part { before, after } };
     }
     // `<path:name>` matches the rest of a path with its slashes, for which a policy has `*`.
     let converted = within('<', '>').filter(|inner| !inner.starts_with("path:"));

@@ -33,9 +33,6 @@ pub(super) fn add_overlaps(one: &str, two: &str, so_far: &mut String, met: &mut 
             }
             add_overlaps(rest_of_one, two, so_far, met);
         }
-        (Some(SEGMENT), Some(SEGMENT)) => {
-            with_appended(so_far, ANY_SEGMENT, |so_far| add_overlaps(rest_of_one, rest_of_two, so_far, met));
-        }
         (Some(SEGMENT), Some(other)) if other != '*' => add_segment_overlaps(rest_of_one, two, so_far, met),
         // The same with the two swapped.
         (_, Some('*' | SEGMENT)) => add_overlaps(two, one, so_far, met),
@@ -48,23 +45,29 @@ pub(super) fn add_overlaps(one: &str, two: &str, so_far: &mut String, met: &mut 
     }
 }
 
-/// Handles a [`SEGMENT`] of one pattern, followed by `after`, against the text or `*` of the other.
+/// Handles a [`SEGMENT`] of one pattern, followed by `after`, against the rest of the other pattern's segment.
 fn add_segment_overlaps(after: &str, other: &str, so_far: &mut String, met: &mut Vec<String>) {
-    let (text, rest) = split_before(other, &['/', '*']);
-    let Some(beyond) = rest.strip_prefix('*') else {
-        if !text.is_empty() {
-            with_appended(so_far, text, |so_far| add_overlaps(after, rest, so_far, met));
-        }
-        return;
+    let ((ending, after), (text, rest)) = (split_before(after, &['/']), split_before(other, &['/', '*']));
+    let mut add =
+        |segment: &str, rest: &str| with_appended(so_far, segment, |so_far| add_overlaps(after, rest, so_far, met));
+    let with_parameter = |beginning: &str, other_ending: &str| {
+        let longer = [(ending, other_ending), (other_ending, ending)].into_iter().find(|(a, b)| a.ends_with(b));
+        longer.map(|(longer, _)| format!("{beginning}{ANY_SEGMENT}{longer}"))
     };
-    with_appended(so_far, &format!("{text}{ANY_SEGMENT}"), |so_far| {
+    if let Some(beyond) = rest.strip_prefix('*') {
         // The `*` continues after the segment, or ends in it.
-        add_overlaps(after, rest, so_far, met);
+        add(&format!("{text}{ANY_SEGMENT}{ending}"), rest);
         let (end, beyond) = split_before(beyond, &['/']);
-        if !end.is_empty() {
-            with_appended(so_far, end, |so_far| add_overlaps(after, beyond, so_far, met));
+        if let Some(segment) = with_parameter(text, end).filter(|_| !end.is_empty()) {
+            add(&segment, beyond);
         }
-    });
+    } else if let Some((beginning, other_ending)) = text.split_once(SEGMENT) {
+        if let Some(segment) = with_parameter(beginning, other_ending) {
+            add(&segment, rest);
+        }
+    } else if text.strip_suffix(ending).is_some_and(|value| !value.is_empty()) {
+        add(text, rest);
+    }
 }
 
 fn after_first(text: &str) -> &str {

@@ -17,7 +17,7 @@ use crate::base::ids::{EndpointName, IdError, TenantId};
 use crate::rules::policy::normalization::{SEGMENT, normalize_name, normalize_pattern, split_before};
 use crate::rules::policy::overlap::add_overlaps;
 
-/// An endpoint's name, or a pattern for names: `{name}` stands for one segment of the path, and one `*` for any
+/// An endpoint's name, or a pattern for names: `{name}` stands for one segment of the path or a part of it, and one `*` for any
 /// characters, or none.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pattern {
@@ -182,7 +182,7 @@ impl Specificity {
     }
 }
 
-/// Whether a text matches a pattern, in which a [`SEGMENT`] stands for a segment that is not empty, and one `*` for any
+/// Whether a text matches a pattern, in which a [`SEGMENT`] stands for one or more characters of a segment, and one `*` for any
 /// characters.
 fn matches_text(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
@@ -198,8 +198,9 @@ fn strip_pattern_prefix<'a>(beginning: &str, text: &'a str) -> Option<&'a str> {
     let mut literals = beginning.split(SEGMENT);
     let mut rest = text.strip_prefix(literals.next()?)?;
     for literal in literals {
-        let (segment, after) = split_before(rest, &['/']);
-        rest = after.strip_prefix(literal).filter(|_| !segment.is_empty())?;
+        let ((segment, after), (ending, further)) = (split_before(rest, &['/']), split_before(literal, &['/']));
+        segment.strip_suffix(ending).filter(|value| !value.is_empty())?;
+        rest = after.strip_prefix(further)?;
     }
     Some(rest)
 }
@@ -209,8 +210,9 @@ fn strip_pattern_suffix<'a>(end: &str, text: &'a str) -> Option<&'a str> {
     let mut literals = end.rsplit(SEGMENT);
     let mut rest = text.strip_suffix(literals.next()?)?;
     for literal in literals {
-        let segment = rest.rsplit('/').next().filter(|segment| !segment.is_empty())?;
-        rest = rest.strip_suffix(segment)?.strip_suffix(literal)?;
+        let (segment, beginning) = (rest.rsplit('/').next()?, literal.rsplit('/').next()?);
+        let value = segment.strip_prefix(beginning).filter(|value| !value.is_empty())?;
+        rest = rest.strip_suffix(value)?.strip_suffix(literal)?;
     }
     Some(rest)
 }

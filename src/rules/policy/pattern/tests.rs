@@ -57,6 +57,27 @@ fn a_name_in_a_path_is_one_segment() {
 }
 
 #[test]
+fn a_name_may_be_a_part_of_a_segment() {
+    for (written, endpoint, expected) in [
+        ("POST /calls/{Sid}.json", "POST /calls/CA17.json", true),
+        ("POST /calls/{Sid}.json", "POST /calls/{id}.json", true),
+        ("POST /calls/{Sid}.json", "POST /calls/a.json.json", true),
+        ("POST /calls/{Sid}.json", "POST /calls/.json", false),
+        ("POST /calls/{Sid}.json", "POST /calls/CA17.xml", false),
+        ("POST /calls/{Sid}.json", "POST /calls/CA17/notes.json", false),
+        ("POST /jobs/{name}:cancel", "POST /jobs/7:cancel", true),
+        ("POST /jobs/{name}:cancel", "POST /jobs/7:charge", false),
+        ("POST /v{major}/repos/{owner}-{name}/hooks", "POST /v2/repos/a-b/hooks", true),
+        ("POST /*/v{major}.json", "POST /a/b/v2.json", true),
+        ("POST /*/v{major}.json", "POST /a/b/x2.json", false),
+        ("POST /*/v{major}.json", "POST /a/b/v.json", false),
+    ] {
+        assert_eq!(pattern(written).matches(pattern(endpoint).as_endpoint()), expected, "{written} {endpoint}");
+        assert_eq!(pattern(written).invalid_segment(), None);
+    }
+}
+
+#[test]
 fn what_makes_no_difference_is_not_compared() {
     let same = ["POST /v1/charges", "post /v1/charges", "Post  /v1/charges", " POST /v1/charges ", "POST /v1/charges/"];
     for (written, endpoint) in same.iter().flat_map(|one| same.iter().map(move |two| (one, two))) {
@@ -93,7 +114,7 @@ fn seeded() -> ProptestConfig {
 
 /// Paths of patterns, made of few characters so that they overlap often.
 fn paths() -> impl Strategy<Value = String> {
-    const SEGMENT: &str = "/([aB]{0,2}|\\{a\\}|:b|<a>)";
+    const SEGMENT: &str = "/([aB]{0,2}|[aB]?\\{a\\}[aB]?|:b|<a>)";
     proptest::string::string_regex(&format!("({SEGMENT}){{1,3}}[*]?({SEGMENT})?")).expect("a valid expression")
 }
 
@@ -114,7 +135,7 @@ proptest! {
     #[test]
     fn where_patterns_meet_is_an_endpoint_of_both(
         one in paths(), two in paths(),
-        endpoint in "(/[aB]{0,2}){1,4}",
+        endpoint in "(/[aB]{0,3}){1,4}",
     ) {
         let (one, two) = (pattern(&one), pattern(&two));
         let met = one.overlap(&two);
