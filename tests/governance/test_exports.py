@@ -69,7 +69,7 @@ def test_no_paid_order_runs_again_and_no_declined_one_is_reported_as_paid(
 
     gateway = start_gateway(shop.node, processes, shop.folder, route)
     assert [pay(key).json()["sealed"] for key in lost] == [True] * len(lost)
-    assert pay("running-paid").json() == {"effect": "ch_1"}
+    assert pay("running-paid").json()["code"] == "replay-unavailable"
     assert pay("running-declined").json()["code"] == "outcome-unknown"
     assert pay("declined").headers["idempotency-status"] == "executed"
     assert received == ["declined"]
@@ -78,7 +78,7 @@ def test_no_paid_order_runs_again_and_no_declined_one_is_reported_as_paid(
 def test_a_failure_stops_seals_and_plans_until_every_status_is_chosen(shop: Shop) -> None:
     shop.effects.write_text("key,effect,Status\npaid,1,Paid\nrefunded,2,Refunded\ndeclined,3,Failed\n")
     for command in [shop.seal_command, shop.command]:
-        for flags in [(), ("--keep", "Status=Paid", "--skip", "Status=Failed"), ("--keep", "Status=*")]:
+        for flags in [(), ("--keep", "Status=Paid", "--skip", "Status=Failed"), ("--keep", "*", "--skip", "Status=Faild")]:
             assert shop.node.run(*command(*flags), check=False).returncode == 2, flags
     assert (shop.states(), shop.plan.exists()) == ({"paid": "completed"}, False)
     assert shop.reconcile("--keep", "Status=*", "--skip", "Status=Failed") == {("refunded", "unknown_key", "complete")}
@@ -107,7 +107,7 @@ def test_a_row_without_a_key_prevents_releases_unless_it_is_known_to_be_no_effec
     shop.abandon(["crashed"])
     rows = [{"effect": "ch_1", "type": "charge", "metadata": {"order": "paid"}}, {"effect": "fee_1", "type": "fee"}]
     shop.effects.write_text(json.dumps(rows, indent=2) + "\n" + shop.declaration(2))
-    for flags, action in [(["--skip-keyless"], "look"), (["--skip", "type=fee", "--keep", "type=charge"], "release")]:
+    for flags, action in [(["--skip-keyless", "--keep", "*"], "look"), (["--skip", "type=fee", "--keep", "type=charge"], "release")]:
         assert shop.reconcile(*MARGIN, "--key-column", "metadata.order", *flags) == {("crashed", "no_effect", action)}
 
 
@@ -115,13 +115,12 @@ def test_an_export_that_ends_too_early_is_noticed(shop: Shop) -> None:
     timed = ["--time-column", "created", "--time-offset", "+01:00", "--lost-at", "2024-11-24T08:00:00Z"]
     old = "created,effect,key\n2024-11-24 08:00:00,ch_1,paid\n"
     whole = old + "2024-11-24 08:59:00,ch_2,lost-17\n"
-    for text, warning in [(old, "newer than the backup"), (whole[:-2], "may be cut off")]:
+    shop.effects.write_text(old)
+    code, printed = try_seal(shop, "--keep", "*")
+    assert (code, "newer than the backup" in printed) == (2, True)
+    assert try_seal(shop, *timed)[0] == 1
+    for text in [whole, whole.rstrip(), whole.replace("2024-11-24", "24 Nov 2024")]:
         shop.effects.write_text(text)
-        code, printed = try_seal(shop)
-        assert (code, warning in printed) == (0, True)
-        assert try_seal(shop, *timed)[0] == 1
-    shop.effects.write_text(whole)
-    for _ in range(2):
         code, printed = try_seal(shop, *timed)
         assert (code, "warning" in printed) == (0, False)
 

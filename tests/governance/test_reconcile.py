@@ -56,7 +56,17 @@ def test_every_finding_is_planned_and_applied_once(shop: Shop) -> None:
 
     retries = [shop.reserve(key) for key in ["crashed-after", "failed-but-charged", "lost", "crashed-before"]]
     assert [retry["outcome"] for retry in retries] == ["replay", "mismatch", "mismatch", "granted"]
-    assert json.loads(base64.b64decode(retries[0]["envelope"]["body_base64"])) == {"effect": "ch_crashed-after"}
+    stored = retries[0]["envelope"]
+    assert (stored["body_base64"], "ch_crashed-after" in json.dumps(stored["headers"])) == ("", True)
+
+
+def test_only_an_unedited_plan_is_replaced(shop: Shop) -> None:
+    shop.write_effects([("lost", "ch_1")])
+    assert shop.reconcile() == shop.reconcile() != set()
+    for saved in [shop.plan.read_bytes().replace(b"complete,lost", b"look,lost"), b"my notes\n"]:
+        shop.plan.write_bytes(saved)
+        done = shop.node.run(*shop.command(), check=False)
+        assert (done.returncode, "was edited" in done.stderr, shop.plan.read_bytes()) == (2, True, saved)
 
 
 def test_a_key_is_released_only_with_proof(shop: Shop) -> None:
@@ -119,7 +129,7 @@ def test_files_work_as_people_save_them(shop: Shop) -> None:
         json.dumps([{**effect, "note": "x" * 200_000}] * 3).encode(),
     ]:
         shop.effects.write_bytes(saved)
-        assert shop.reconcile() == {("a-1", "unrecorded", "complete")}, saved
+        assert shop.reconcile("--keep", "*") == {("a-1", "unrecorded", "complete")}, saved
         assert ",ch_1,201,Zoë," in shop.plan.read_text(encoding="utf-8"), saved
 
     shop.effects.write_text("Reference,Charge ID\na-1,ch_1\n")

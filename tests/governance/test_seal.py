@@ -79,7 +79,7 @@ def test_no_kind_of_route_charges_twice(shop: Shop, processes: Processes, bank: 
 
     for path, (_, flags) in ROUTES.items():
         shop.effects.write_text(exports[path])
-        endpoint = ["--endpoint", f"POST /{path}"]
+        endpoint = ["--endpoint", f"POST /{path}", "--keep", "*"]
         if flags:
             assert shop.node.run(*shop.seal_command(*endpoint), check=False).returncode == 2, path
         assert shop.seal(*endpoint, *flags)[0] == {"already_done": 1, "sealed": 1}, path

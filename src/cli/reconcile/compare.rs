@@ -8,9 +8,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use tempfile::NamedTempFile;
 
 use super::export::{Export, warn};
+use super::plan_file;
 use super::sorter::{NO_ROOM, Sorted, Sorter};
 use super::store::{Store, is_of_request};
 use crate::base::ids::{EndpointName, TenantId};
@@ -51,8 +51,7 @@ struct Draft {
 pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Document, CommandError> {
     let Comparison { tenant, endpoint, period, margin, export, plan } = comparison;
     let unwritable = || format!("cannot write {}", plan.display());
-    let folder = plan.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let output = NamedTempFile::new_in(folder).with_context(unwritable).map_err(CommandError::usage)?;
+    let output = plan_file::begin(plan).map_err(CommandError::usage)?;
 
     let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
     let mut draft = Draft::new()?;
@@ -84,7 +83,7 @@ pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Doc
 
     let binding = Binding { cluster: store.cluster.clone(), tenant, endpoint, coverage };
     let counts = draft.write(&binding, output.as_file()).with_context(unwritable)?;
-    output.persist(plan).with_context(unwritable)?;
+    plan_file::finish(output, plan)?;
     Ok(review.annotate(counts.document(&binding, &scope, &file, &plan.display().to_string(), now_ms)))
 }
 
@@ -188,7 +187,6 @@ impl Draft {
         looks.rewind()?;
         io::copy(&mut looks, &mut plan)?;
         plan.flush()?;
-        file.sync_all()?;
         Ok(counts)
     }
 }

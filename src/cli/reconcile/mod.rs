@@ -7,6 +7,7 @@ mod export;
 mod json_array;
 mod lines;
 mod pacer;
+mod plan_file;
 mod seal;
 mod seal_calls;
 mod sorter;
@@ -51,7 +52,7 @@ holdfast reconcile [OPTIONS] --tenant <TENANT> --endpoint <NAME> --effects <FILE
 #[command(after_help = "\
 Examples:
   holdfast reconcile --tenant shop --endpoint 'POST /v1/charges' \\
-      --from 2026-11-24 --to 2026-11-25 --effects bank.csv --plan plan.csv
+      --from 2026-11-24 --to 2026-11-25 --effects bank.csv --keep '*' --plan plan.csv
   holdfast reconcile --apply plan.csv --actor ada --reason 'incident 41'
   holdfast reconcile --seal --tenant shop --endpoint 'POST /v1/charges' \\
       --effects bank.csv --keep Status=Paid,Refunded --skip Status=Failed \\
@@ -121,7 +122,7 @@ pub(crate) struct Reconcile {
     key_name: Option<String>,
 
     /// Rows that are effects, such as `Status=Paid,Refunded`. Every value of that column then needs --keep or --skip.
-    /// `*` keeps all others that show no failure. May be repeated
+    /// `Status=*` keeps all others, and `*` every row. A file with further columns needs this flag. May be repeated
     #[arg(long, value_name = "COLUMN=VALUES", conflicts_with = "apply", help_heading = COMPARE)]
     keep: Vec<ColumnValues>,
 
@@ -142,7 +143,7 @@ pub(crate) struct Reconcile {
     #[arg(long, value_name = "DURATION", value_parser = plan::margin, help_heading = COMPARE)]
     margin: Option<Span>,
 
-    /// File to write the plan to. It is replaced
+    /// File to write the plan to. An earlier plan is replaced, unless it was edited
     #[arg(long, value_name = "FILE", default_value = "reconcile-plan.csv", help_heading = COMPARE)]
     plan: PathBuf,
 
@@ -216,9 +217,6 @@ impl Reconcile {
             )));
         }
         let export = self.export(effects, now_ms)?;
-        if self.plan.canonicalize().is_ok_and(|plan| effects.canonicalize().is_ok_and(|effects| effects == plan)) {
-            return Err(CommandError::usage(anyhow!("the plan would replace the effects: set another --plan")));
-        }
         let store = self.connect(&tenant, &endpoint).await?;
         let comparison = Comparison { tenant, endpoint, period, margin: self.margin, export, plan: &self.plan };
         self.print(&compare::run(&store, comparison).await?)

@@ -67,7 +67,7 @@ impl<'a> Sealing<'a> {
     ) -> Result<Self, CommandError> {
         let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
         let (path, confirmed_keys) = (export.path, export.confirmed_keys);
-        let (file, mut review) = export.read(&mut facts)?;
+        let (file, review) = export.read(&mut facts)?;
         if let Some(contradiction) = &review.contradiction {
             return Err(CommandError::usage(anyhow!("{}, {contradiction}", path.display())));
         }
@@ -109,9 +109,14 @@ impl<'a> Sealing<'a> {
                 "nothing is sealed, because the file has no key in common with the endpoint: {cause}"
             )));
         }
+        if !survey.has_lost_key() && !review.is_timed {
+            return Err(CommandError::usage(anyhow!(
+                "nothing is sealed, because nothing in the file is newer than the backup, and later requests could run \
+                 again: export it again. If none ran after the backup, show that with --lost-at and --time-column"
+            )));
+        }
         // Only now, because a confirmed key does not show that the export begins before the backup.
         confirmed_keys.iter().for_each(|key| survey.confirm(key));
-        review.warnings.extend(survey.outdated_warning());
         // The same command has the same marker, so it finishes one that a kill has left with an unknown outcome.
         let run = format!("{}\n{}\n{}\n{last_key}", store.endpoint, signature.actor, signature.reason);
         let marker = (has_changes && !is_dry_run)
@@ -205,7 +210,7 @@ impl Sealer<'_> {
                 }
                 Found::Record(_) | Found::Nothing | Found::InDoubt(_) | Found::Unanswered(_) => {
                     // With the status of a failure, a later plan does not expect an effect of this key.
-                    let response = Response { status: 409, body: String::new() };
+                    let response = Response::Known { status: 409, body: String::new() };
                     return self.protect(other.as_str(), Some(standing.clone()), &response).await;
                 }
             }
@@ -219,7 +224,7 @@ impl Sealer<'_> {
             Found::Record(record) if record.state == RecordState::Completed => return Ok(()),
             Found::Record(record) if record.state == RecordState::InProgress => {}
             Found::Record(record) if !record.state.is_free() => {
-                let response = Response { status: 204, body: String::new() };
+                let response = Response::Known { status: 204, body: String::new() };
                 return seal_calls::resolve(self.store, marker, record.grant, &response, self.signature).await;
             }
             Found::Record(_) | Found::Nothing | Found::InDoubt(_) | Found::Unanswered(_) => {

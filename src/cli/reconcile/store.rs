@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_client::client::Envelope;
 use holdfast_client::keys::OBSERVED_PREFIX;
 use holdfast_client::proto::v1;
 use tonic::{Code, Status};
@@ -20,6 +21,7 @@ use crate::reports::reconciliation::record::{Found, Grant, KeyRecord};
 use crate::reports::reconciliation::sealing::MARKER_PREFIX;
 use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
 use crate::rules::cluster_config::losses::RECONCILE_CLIENT;
+use crate::rules::policy::response_filter::sealed;
 use crate::rules::reservation::record::RecordState;
 
 /// The pause before a call is repeated that the node could not serve.
@@ -289,10 +291,15 @@ fn lifetime(record: &v1::Record) -> Option<Period> {
 }
 
 pub(super) fn envelope(response: &Response) -> v1::Envelope {
-    let header = |value: &'static str| v1::Header { name: "content-type".to_owned(), value: value.into() };
-    v1::Envelope {
-        status: response.status.into(),
-        headers: response.content_type().map(header).into_iter().collect(),
-        body: response.body.clone().into(),
-    }
+    let envelope = match response {
+        Response::Lost { effect } => sealed(200).header("holdfast-effect", effect.clone()),
+        Response::Known { status, body } if body.is_empty() => Envelope::new(*status, ""),
+        Response::Known { status, body } => {
+            let is_json = serde_json::from_str::<serde::de::IgnoredAny>(body).is_ok();
+            let content_type = if is_json { "application/json" } else { "text/plain; charset=utf-8" };
+            Envelope::new(*status, body.clone()).header("content-type", content_type)
+        }
+    };
+    let headers = envelope.headers.into_iter().map(|(name, value)| v1::Header { name, value });
+    v1::Envelope { status: envelope.status.into(), headers: headers.collect(), body: envelope.body }
 }

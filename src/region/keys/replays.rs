@@ -1,7 +1,5 @@
 //! Replays of completed keys, from the regional record or from the merged record of all regions.
 
-use holdfast_client::http::{Unavailable, encode_outcome};
-
 use crate::base::ids::{Digest, Epoch, Fingerprint, RecordKey};
 use crate::base::limits;
 use crate::base::telemetry::metrics::Overload;
@@ -16,7 +14,7 @@ use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::multi_region::{key_resolution, verdicts};
 use crate::rules::policy::Consistency;
 use crate::rules::policy::endpoint_names::without_user_data;
-use crate::rules::policy::response_filter::WITHHELD;
+use crate::rules::policy::response_filter::sealed;
 use crate::rules::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
 use crate::rules::reservation::record::{GrantTerms, RecordState, StoredAnswer};
 use crate::rules::reservation::{KeyReply, Record};
@@ -105,8 +103,7 @@ impl Partition {
     pub(super) fn replay_seal(&self, key: &RecordKey, record: &Record) -> Result<Option<ReserveOutcome>, Failure> {
         let mut outcome = record.answer.map(|answer| self.load_replay(key, &answer)).transpose()?.flatten();
         if let Some(ReserveOutcome::Replay(replay)) = &mut outcome {
-            let status = replay.envelope.status.try_into().unwrap_or_default();
-            let bare = encode_outcome(status, Unavailable::SizeExceeded, None).header(WITHHELD, "sealed");
+            let bare = sealed(replay.envelope.status);
             replay.envelope = Envelope { status: bare.status, headers: bare.headers, body: bare.body };
         }
         Ok(outcome)

@@ -69,10 +69,6 @@ impl<'a> Cells<'a> {
 }
 
 impl Members {
-    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.0.iter().map(|(name, _)| name)
-    }
-
     /// The JSON at a name or a path.
     fn at(&self, path: &str) -> Result<Option<String>, String> {
         match (self.get(path)?, path.split_once('.')) {

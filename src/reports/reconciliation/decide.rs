@@ -12,11 +12,10 @@
 //! A key with several effects gets `compensate` too.
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::effects::Response;
 use super::key_forms::EventScope;
-use super::plan::{Action, Finding, Line};
+use super::plan::{Action, EFFECT_SEPARATOR, Finding, Line};
 use super::record::{Found, KeyRecord};
 use super::{Period, rfc3339};
 use crate::base::ids::EndpointName;
@@ -171,10 +170,10 @@ impl Case {
         self.runs > 0 && self.listed.is_some()
     }
 
-    /// The response to complete the key with: that of the file, or one that names the effect. `None` without an effect.
+    /// The response to complete the key with: that of the file, or only the effect. `None` without an effect.
     #[must_use]
     pub fn response(&self) -> Option<Response> {
-        let named = || Some(Response { status: 200, body: json!({ "effect": self.effects.first()? }).to_string() });
+        let named = || Some(Response::Lost { effect: self.effects.first()?.clone() });
         self.response.clone().or_else(named)
     }
 
@@ -285,7 +284,7 @@ impl Case {
                 Found::Record(KeyRecord { grant, .. }) | Found::InDoubt(grant) => Some(*grant),
                 Found::Nothing | Found::Unanswered(_) => None,
             },
-            effects: self.effects.join(" | "),
+            effects: self.effects.join(EFFECT_SEPARATOR),
             response: if action == Action::Complete { self.response() } else { None },
             reason,
         }

@@ -6,11 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::cells::{Cells, Members};
-use super::failed_effects::FailedEffects;
 use super::key_forms::{EventScope, KeyRecipe};
 use super::review::Review;
 use super::rows::{self, Item, Row, Rows};
 use super::selection::Selection;
+use super::skipped_effects::SkippedEffects;
 use super::timeline::Timeline;
 use super::{BadLine, Period};
 use crate::base::humanize::shell_word;
@@ -38,13 +38,21 @@ pub struct Effect {
     pub event_scope: Option<EventScope>,
 }
 
-/// The response with which a key is completed.
+/// What a key is completed with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Response {
-    /// The HTTP status.
-    pub status: u16,
-    /// The body.
-    pub body: String,
+pub enum Response {
+    /// A response that the file or the plan has.
+    Known {
+        /// The HTTP status.
+        status: u16,
+        /// The body.
+        body: String,
+    },
+    /// Only that the request had this effect. Its caller could not read a response that its service never sends.
+    Lost {
+        /// The id of the effect.
+        effect: String,
+    },
 }
 
 /// What a file says besides its effects.
@@ -66,8 +74,6 @@ pub struct EffectsFile {
     rows: Rows,
     is_json: bool,
     content: Content,
-    /// The last line of a CSV file, if it is an effect that may continue: it has neither a line end nor a closing quote.
-    open_end: Option<u64>,
 }
 
 /// Turns the rows of either format into effects.
@@ -77,7 +83,7 @@ struct Content {
     names: [String; 3],
     recipe: KeyRecipe,
     selection: Selection,
-    failed: FailedEffects,
+    skipped: SkippedEffects,
     timeline: Option<Timeline>,
     now_ms: u64,
     facts: FileFacts,
@@ -98,14 +104,7 @@ impl Response {
             let (bytes, most) = (body.len(), limits::MAX_RECONCILED_BODY_BYTES);
             return Err(format!("{RESPONSE_BODY} has {bytes} bytes, over {most}: use `holdfast ctl key resolve`"));
         }
-        Ok(Some(Self { status, body: body.to_owned() }))
-    }
-
-    /// The media type of the body, if there is one.
-    #[must_use]
-    pub fn content_type(&self) -> Option<&'static str> {
-        let is_json = serde_json::from_str::<serde::de::IgnoredAny>(&self.body).is_ok();
-        (!self.body.is_empty()).then_some(if is_json { "application/json" } else { "text/plain; charset=utf-8" })
+        Ok(Some(Self::Known { status, body: body.to_owned() }))
     }
 }
 
@@ -124,13 +123,13 @@ impl EffectsFile {
             names: [key_column, effect_column, scope_column].map(rows::column_name),
             recipe,
             selection: Selection::default(),
-            failed: FailedEffects::default(),
+            skipped: SkippedEffects::default(),
             timeline: None,
             now_ms,
             facts: FileFacts::default(),
             all_rows: 0,
         };
-        Self { rows: Rows::new([key_column, effect_column]), is_json: false, content, open_end: None }
+        Self { rows: Rows::new([key_column, effect_column]), is_json: false, content }
     }
 
     /// Takes only the selected rows for effects, and notes the times of all.
@@ -162,10 +161,7 @@ impl EffectsFile {
                 self.content.facts.last_title = Some(row.number);
                 Ok(None)
             }
-            None => {
-                self.content.selection.find_status_columns(self.rows.names().iter());
-                Ok(None)
-            }
+            None => Ok(None),
             Some(Item::Data(row)) => {
                 let effect = self.push_row(&row).map_err(|why| row.bad(why))?;
                 if let Some(number) = self.content.facts.footer.take_if(|_| effect.is_some()) {
@@ -173,7 +169,6 @@ impl EffectsFile {
                         format!("the row is no effect, and line {} after it is one: --skip or correct it", row.number);
                     return Err(BadLine { number, why });
                 }
-                self.open_end = (effect.is_some() && !line.ends_with(['\n', '\r', '"'])).then_some(number);
                 Ok(effect)
             }
         }
@@ -181,30 +176,22 @@ impl EffectsFile {
 
     /// The findings on the file, after its last line.
     pub(crate) fn review(&self) -> Review {
-        let Content { names: [key, _, scope], selection, timeline, facts, .. } = &self.content;
+        let Content { selection, skipped, timeline, facts, .. } = &self.content;
         let shortfall = timeline.as_ref().and_then(|timeline| timeline.shortfall(facts.complete));
-        // Some programs write no last line end, so this fails only for an operator who has asked for a check of the end.
-        let may_cut_key =
-            self.open_end.is_some() && self.rows.names().last().is_some_and(|last| last == key || last == scope);
-        let cut = self.open_end.map(|number| {
-            format!(
-                "Line {number} has no line end, so the file may be cut off there: export it again, or add the line end \
-                 if that row is whole and the last."
-            )
-        });
         let no_release = (facts.complete.is_some() && selection.has_skipped_keyless())
             .then(|| "The file's declaration does not count: a row without a key may be the effect of any.".to_owned());
         Review {
-            problems: selection.problems().collect(),
-            contradiction: self.content.failed.contradiction(),
+            problems: selection.problems(),
+            contradiction: skipped.contradiction(),
             notes: selection
                 .notes()
                 .into_iter()
                 .chain(no_release)
                 .chain(timeline.as_ref().and_then(Timeline::note))
                 .collect(),
-            is_incomplete: shortfall.is_some() || (may_cut_key && timeline.is_some()),
-            warnings: shortfall.into_iter().chain(cut).chain(self.content.failed.warning()).collect(),
+            is_incomplete: shortfall.is_some(),
+            is_timed: timeline.is_some(),
+            warnings: shortfall.into_iter().collect(),
         }
     }
 
@@ -266,7 +253,6 @@ impl EffectsFile {
                 .map(|path| cells.text(path).map(Option::unwrap_or_default));
             return content.declare(&from?, &to?, &count?).map(|()| None);
         }
-        content.selection.find_status_columns(object.names());
         content.push(&cells)
     }
 }
@@ -282,8 +268,8 @@ impl Content {
         });
         let [key_column, effect_column, scope_column] = &self.names;
         if self.selection.skip(cells)? {
-            if let (true, Ok(Some(id))) = (self.selection.skips_as_failed(cells), cells.text(effect_column)) {
-                self.failed.add_failed(&id);
+            if let Ok(Some(id)) = cells.text(effect_column) {
+                self.skipped.add_skipped(&id);
             }
             return Ok(None);
         }
@@ -297,14 +283,16 @@ impl Content {
         let [status, body] =
             [RESPONSE_STATUS, RESPONSE_BODY].map(|name| cells.text(name).map(Option::unwrap_or_default));
         let (status, body) = (status?, body?);
-        self.selection.keep(cells, status.parse().is_ok_and(|status: u16| status >= 400))?;
+        self.selection.keep(cells)?;
         let (id, scope) = (cells.exact_text(effect_column)?.unwrap_or_default(), cells.exact_text(scope_column)?);
         if scope.is_none() && matches!(cells, Cells::Csv { .. }) && !scope_column.contains('.') {
             return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
         }
-        self.selection.survey(cells, &self.names);
-        if let Some(shows_success) = self.selection.shows_success(cells) {
-            self.failed.add_kept(&id, shows_success);
+        let time_column = self.timeline.as_ref().map_or("", |timeline| &timeline.column);
+        let read = [key_column, effect_column, scope_column, time_column, RESPONSE_STATUS, RESPONSE_BODY];
+        self.selection.survey(cells, &read);
+        if self.selection.has_skips() {
+            self.skipped.add_kept(&id);
         }
         let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;
         timed.map(|()| Some(effect))

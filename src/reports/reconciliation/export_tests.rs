@@ -35,45 +35,28 @@ fn read(text: &str, key_column: &str, keep: &[&str], skip: &[&str]) -> (Vec<Stri
 }
 
 #[test]
-fn only_a_failure_in_a_status_column_needs_a_choice() {
-    for (column, value, problems) in [
-        ("Status", "Failed", 1),
-        ("Transaction Status", "processor_declined", 1),
-        ("resultCode", "Refused", 1),
-        ("Record Type", "Cancelled", 1),
-        ("paid", "FALSE", 1),
-        ("status,response_status", "failed,200", 1),
-        ("status,response_status", "failed,402", 0),
-        ("Record Type", "CaptureFailed", 1),
-        ("Status", "requires_payment_method", 1),
-        ("Paid", "No", 1),
-        ("Status", "No", 1),
-        ("Status", "Not authorised - declined", 1),
-        ("Status", "PAYMENTFAILED", 1),
-        ("Status", "Rejection", 1),
-        ("Status", "UnPaid", 1),
-        ("Status", "gateway_rejection", 1),
-        ("Status", "No - declined", 1),
-        ("Status", "cancelled_no_fee", 1),
-        ("Status", "Declined - no fee", 1),
-        ("Status", "Refunded", 0),
-        ("Result", "No error", 0),
-        ("type", "cancellation_fee", 0),
-        ("State", "NO", 0),
-        ("Card CVC Status", "fail", 0),
-        ("outcome", r#""{""network_decline_code"":null}""#, 0),
-    ] {
-        let (keys, review) = read(&format!("key,id,{column}\na,1,{value}\n"), "key", &[], &[]);
-        assert_eq!((keys.len(), review.problems.len()), (1, problems), "{column} {value}");
+fn any_further_column_needs_a_choice() {
+    for (column, value) in
+        [("Status", "Paid"), ("Transactional Status", "D"), ("Statut", "Échoué"), ("Response Code", "05")]
+    {
+        for text in
+            [format!("key,id,{column}\na,1,{value}\n"), json!({ "key": "a", "id": "1", column: value }).to_string()]
+        {
+            let problems = read(&text, "key", &[], &[]).1.problems.concat();
+            assert!(problems.contains(&value.to_lowercase()) && problems.contains("--keep '*'"), "{problems}");
+            let (keys, review) = read(&text, "key", &["*"], &[]);
+            assert_eq!((keys.len(), review.problems), (1, Vec::new()), "{text}");
+        }
     }
+    assert!(read("key,id,response_status,\na,1,402,\n", "key", &[], &[]).1.problems.is_empty());
 }
 
 #[test]
 fn a_kept_step_of_a_failed_payment_is_refused() {
     let text = "key,id,Record Type\na,1,Received\na,1,Refused\nb,2,Received\nb,2,Authorised\nb,2,RefundFailed\n";
-    let problems = read(text, "key", &["record type=*"], &["record type=refused,refundfailed"]).1.problems.concat();
+    let problems = read(text, "key", &["record type=*"], &["record type=refused"]).1.problems.concat();
     assert!(problems.contains("1 effect: \"1\"."), "{problems}");
-    let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused,refundfailed"]);
+    let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused"]);
     assert_eq!((keys, review.problems), (vec!["b".to_owned()], Vec::new()));
 }
 
@@ -86,23 +69,14 @@ fn the_codes_of_paypal_select_rows() {
 
 #[test]
 fn the_last_row_of_a_payment_tells_a_step_from_a_second_try() {
-    for (statuses, problems, warnings) in [
-        ("Declined Approved", 0, 0),
-        ("Approved Cancelled", 0, 1),
-        ("Declined Bezahlt", 0, 1),
-        ("Failed Pending", 0, 1),
-        ("Pending Failed Paid", 0, 0),
-        ("Authorised Settled Cancelled", 0, 1),
-        ("in_progress Failed", 1, 0),
-        ("Failed Pending Failed", 1, 0),
-        ("Received Authorised Cancelled", 1, 0),
-    ] {
+    for (statuses, problems) in
+        [("Failed Approved", 0), ("Pending Failed Bezahlt", 0), ("Approved Failed", 1), ("Failed Pending Failed", 1)]
+    {
         let rows: Vec<_> = statuses.split(' ').map(|status| format!("a,1,{status}\n")).collect();
-        let (text, failures) = (format!("key,id,status\n{}", rows.concat()), "status=failed,declined,cancelled");
-        let (keys, review) = read(&text, "key", &["status=*"], &[failures]);
-        let found = (keys.is_empty(), review.problems.len(), review.warnings.len());
-        assert_eq!(found, (false, problems, warnings), "{statuses}");
-        let (keys, review) = read(&text, "key", &["status=*", "id=*"], &[failures, "id=1"]);
+        let text = format!("key,id,status\n{}", rows.concat());
+        let (keys, review) = read(&text, "key", &["status=*"], &["status=failed"]);
+        assert_eq!((keys.is_empty(), review.problems.len()), (false, problems), "{statuses}");
+        let (keys, review) = read(&text, "key", &["id=*"], &["id=1"]);
         assert!(keys.is_empty() && review.problems.is_empty(), "{statuses}: {review:?}");
     }
 }
@@ -111,7 +85,7 @@ fn the_last_row_of_a_payment_tells_a_step_from_a_second_try() {
 fn the_report_shows_each_column_with_few_values() {
     let text =
         "key,id,Transactional Status,Payer,Mail,Currency\na,1,S,ada,a@b,EUR\nb,2,S,bob,a@b,EUR\nc,3,D,eve,e@b,EUR\n";
-    let notes = read(text, "key", &[], &[]).1.notes;
+    let notes = read(text, "key", &["*"], &[]).1.notes;
     assert_eq!(notes, [r#"Effects by "transactional_status": "d" in 1 row, "s" in 2 rows."#]);
 }
 
@@ -145,7 +119,13 @@ fn values_and_bad_lines_beyond_the_limit_are_counted() {
         text.push_str(&format!("a,1,s{number}\n"));
         bad_lines.add(BadLine { number, why: number.to_string() });
     }
-    assert!(read(&(text + "b,2,failed\n"), "key", &[], &[]).1.problems.concat().contains("other values in 2 rows"));
+    assert!(
+        read(&(text + "b,2,failed\n"), "key", &["status=x"], &[])
+            .1
+            .problems
+            .concat()
+            .contains("other values in 2 rows")
+    );
     assert_eq!(bad_lines.messages().last().unwrap(), "1 line with other problems");
 }
 
@@ -199,7 +179,7 @@ proptest! {
         let (unix_ms, offset) = (minute * 60_000, FixedOffset::east_opt(quarters * 900).unwrap());
         let time = DateTime::from_timestamp_millis(unix_ms.cast_signed()).unwrap().with_timezone(&offset);
         let absolute = ["%+", "%s", "%s000", "%Y/%m/%d %T %z"].map(|format| (format, None));
-        let local = ["%F %T", "%F %R", "%d.%m.%Y %R"].map(|format| (format, Some(offset)));
+        let local = ["%F %T", "%F %R", "%d.%m.%Y %R", "%-d %b %Y %T", "%d-%b-%Y %R", "%B %-d, %Y %T"].map(|format| (format, Some(offset)));
         for (format, offset) in absolute.into_iter().chain(local) {
             let mut timeline = Timeline::new("created", offset, NOW_MS);
             timeline.add(&time.format(format).to_string(), NOW_MS).unwrap();

@@ -25,7 +25,6 @@ pub mod decide;
 pub mod effects;
 #[cfg(test)]
 mod export_tests;
-mod failed_effects;
 pub mod key_forms;
 pub mod lookalikes;
 pub mod plan;
@@ -34,6 +33,7 @@ pub(crate) mod review;
 pub mod rows;
 pub mod sealing;
 pub(crate) mod selection;
+mod skipped_effects;
 pub mod step;
 pub mod summary;
 #[cfg(test)]

@@ -19,6 +19,8 @@ use crate::base::time::Span;
 
 const FIRST_ROW: &str = "# holdfast plan";
 const VERSION: &str = "1";
+/// Stands between the ids in the column `effects`.
+pub(super) const EFFECT_SEPARATOR: &str = " | ";
 const COLUMNS: [&str; 9] =
     ["action", "key", "finding", "state", "grant", "effects", RESPONSE_STATUS, RESPONSE_BODY, "reason"];
 
@@ -149,8 +151,10 @@ impl Line {
     pub fn to_csv(&self) -> String {
         // Without the letter, a spreadsheet would save 1.10 as 1.1.
         let grant = self.grant.map(|grant| format!("g{}.{}", grant.epoch, grant.sequence)).unwrap_or_default();
-        let status = self.response.as_ref().map(|response| response.status.to_string()).unwrap_or_default();
-        let body = self.response.as_ref().map_or("", |response| response.body.as_str());
+        let (status, body) = match &self.response {
+            Some(Response::Known { status, body }) => (status.to_string(), body.as_str()),
+            Some(Response::Lost { .. }) | None => (String::new(), ""),
+        };
         let (action, finding) = (self.action.as_str(), self.finding.as_str());
         csv_row(&[action, &self.key, finding, &self.state, &grant, &self.effects, &status, body, &self.reason])
     }
@@ -173,7 +177,8 @@ impl Line {
         if !is_empty && parsed.is_none() {
             return Err(format!("{} is no grant: keep that column as it was", excerpt(grant)));
         }
-        let response = Response::parse(status, body)?;
+        let first = effects.split(EFFECT_SEPARATOR).next().filter(|id| !id.is_empty() && action == Action::Complete);
+        let response = Response::parse(status, body)?.or_else(|| Some(Response::Lost { effect: first?.to_owned() }));
         if action == Action::Complete && response.is_none() {
             return Err(format!("`complete` needs a response: fill in {RESPONSE_STATUS}"));
         }

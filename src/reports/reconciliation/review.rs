@@ -11,7 +11,7 @@ use crate::reports::governance::Document;
 pub(crate) struct Review {
     /// Reasons not to use it.
     pub(crate) problems: Vec<String>,
-    /// A kept effect ends with a failure, and shows no success. That stops `--seal`, which is final at once. A plan only warns, because it
+    /// A kept effect ends with a skipped row. That stops `--seal`, which is final at once. A plan only warns, because it
     /// can be read before it is applied.
     pub(crate) contradiction: Option<String>,
     pub(crate) notes: Vec<String>,
@@ -19,6 +19,8 @@ pub(crate) struct Review {
     pub(crate) warnings: Vec<String>,
     /// Whether one of them fails the command. The keys that the file has are sealed all the same.
     pub(crate) is_incomplete: bool,
+    /// Whether the times of its rows were compared with that of the loss.
+    pub(crate) is_timed: bool,
 }
 
 /// The bad lines of a file, by their remedy. Callers are out while an operator corrects the command, so one run names

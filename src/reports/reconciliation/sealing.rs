@@ -60,7 +60,7 @@ pub struct Survey {
     common_forms: BTreeSet<KeyForm>,
     longest_kept_ms: u64,
     unfinished: usize,
-    /// Whether the file has an effect that the backup knew nothing of. A seal counts, or a second run would warn.
+    /// Whether the file has an effect that the backup knew nothing of. A seal counts, or a second run would be refused.
     has_lost_key: bool,
     example: Option<String>,
     other_endpoint: Option<String>,
@@ -104,11 +104,9 @@ impl Survey {
         self.common_forms.insert(KeyForm::of(key));
     }
 
-    /// The warning of a file that seems to end before the backup. All keys have to be added before.
-    pub(crate) fn outdated_warning(&self) -> Option<String> {
-        let warning = "Nothing in the file is newer than the backup: the store knows all of its keys. If requests ran \
-            after the backup, this export is too old, and they can run again.";
-        (!self.has_lost_key).then(|| warning.to_owned())
+    /// Whether the file has an effect that the backup knew nothing of. All keys have to be added before.
+    pub(crate) const fn has_lost_key(&self) -> bool {
+        self.has_lost_key
     }
 
     /// Why the file may have no common key, and what to do. `stored` is any key of the endpoint, if one was found.

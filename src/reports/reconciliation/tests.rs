@@ -281,7 +281,10 @@ fn a_json_response_keeps_its_bytes() {
     let body = r#"{"id":123456789012345678901234, "amount":10.10}"#;
     let line = format!(r#"{{"key":"a","effect":7,"response_status":201,"response_body":{body}}}"#);
     let effect = EffectsFile::new("key", "effect", 0).push(1, &line).unwrap().unwrap();
-    assert_eq!((effect.id.as_str(), effect.response), ("7", Some(Response { status: 201, body: body.to_owned() })));
+    assert_eq!(
+        (effect.id.as_str(), effect.response),
+        ("7", Some(Response::Known { status: 201, body: body.to_owned() }))
+    );
 }
 
 #[test]
@@ -342,7 +345,7 @@ proptest! {
             state: "lapsed".to_owned(),
             grant: Some(Grant { epoch: 1, sequence }),
             effects: text.clone(),
-            response: Some(Response { status: 201, body: text.clone() }),
+            response: Some(Response::Known { status: 201, body: text.clone() }),
             reason: text,
         };
         let written = binding().head() + &line.to_csv();

@@ -10,11 +10,17 @@ use crate::base::humanize::duration;
 use crate::base::limits;
 
 /// The forms of a time, each with its resolution in milliseconds. Day and month with slashes are ambiguous, and absent.
-const FORMATS: [(&str, u64); 7] = [
+const FORMATS: [(&str, u64); 13] = [
     ("%Y-%m-%dT%H:%M:%S%.f", 1_000),
     ("%Y-%m-%d %H:%M:%S%.f", 1_000),
     ("%Y/%m/%d %H:%M:%S", 1_000),
     ("%d.%m.%Y %H:%M:%S", 1_000),
+    ("%d %B %Y %H:%M:%S", 1_000),
+    ("%d-%B-%Y %H:%M:%S", 1_000),
+    ("%B %d, %Y %H:%M:%S", 1_000),
+    ("%d %B %Y %H:%M", 60_000),
+    ("%d-%B-%Y %H:%M", 60_000),
+    ("%B %d, %Y %H:%M", 60_000),
     ("%Y-%m-%dT%H:%M", 60_000),
     ("%Y-%m-%d %H:%M", 60_000),
     ("%d.%m.%Y %H:%M", 60_000),

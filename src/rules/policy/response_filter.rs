@@ -113,6 +113,11 @@ pub fn outcome(status: u16) -> Envelope {
     Envelope { status, ..outcome }
 }
 
+/// The envelope of a key of which only the records of another system show that it was executed.
+pub(crate) fn sealed(status: u16) -> Envelope {
+    Envelope { status, ..encode_outcome(StatusCode::OK, Unavailable::SizeExceeded, None).header(WITHHELD, "sealed") }
+}
+
 /// Whether a header says that the response is compressed, or that of a gRPC call.
 fn is_encoding(name: &str, value: &[u8]) -> bool {
     if name.eq_ignore_ascii_case("content-encoding") {

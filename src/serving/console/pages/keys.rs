@@ -99,6 +99,7 @@ pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str 
         |name: &str| envelope.headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);
     match (header(WITHHELD), header("holdfast-replay-unavailable")) {
         (Some(b"erased"), _) => "It ran, and its response was erased. Every retry gets 409 replay-unavailable.",
+        (Some(b"sealed"), _) => "It ran, as a reconciliation has found. Every retry gets 409 replay-unavailable.",
         (Some(_), _) => {
             "It ran. Its policy keeps the response out of the store, so every retry gets 409 replay-unavailable."
         }
