@@ -57,7 +57,7 @@ fn a_kept_step_of_a_failed_payment_is_refused() {
     let problems = read(text, "key", &["record type=*"], &["record type=refused"]).1.problems.concat();
     assert!(problems.contains("1 effect: \"1\"."), "{problems}");
     let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused"]);
-    assert_eq!((keys, review.problems), (vec!["b".to_owned()], Vec::new()));
+    assert_eq!((keys, review.problems), (vec!["b".to_owned(); 2], Vec::new()));
 }
 
 #[test]

@@ -163,7 +163,9 @@ impl Pattern {
         }
         let mut patterns: Vec<Self> = Vec::new();
         // The combination can be longer than an endpoint name may be: then no endpoint matches both.
-        for pattern in met.iter().filter_map(|text| Self::parse(text).ok()) {
+        // Braces beside a `*` are text, and could pass for a parameter in the combination.
+        let is_of_both = |pattern: &Self| self.matches(&pattern.sample()) && other.matches(&pattern.sample());
+        for pattern in met.iter().filter_map(|text| Self::parse(text).ok()).filter(is_of_both) {
             // One pattern may cover the other.
             let same = [self, other].into_iter().find(|known| known.normalized == pattern.normalized);
             if patterns.iter().all(|known| known.normalized != pattern.normalized) {

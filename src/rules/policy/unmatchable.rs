@@ -87,7 +87,7 @@ mod tests {
             ("POST v1/charges", "write \"POST /v1/charges\""),
             ("PSOT /v1/charges", "\"PSOT\" is not a method: did you mean POST?"),
             ("post,put /v1/charges", "list the endpoint once for each method"),
-            ("POST /v1/{id}.json", "no path has the segment \"{id}.json\""),
+            ("POST /v1/{id}.*", "no path has the segment \"{id}.*\""),
             ("POST /v1/{id", "no path has the segment \"{id\""),
             ("POST /v1/<path:rest>", "no path has the segment \"<path:rest>\""),
             ("POST /v1/my charges", "no path has the segment \"my charges\""),

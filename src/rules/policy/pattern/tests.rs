@@ -109,7 +109,7 @@ fn matched_before(written: &str, endpoint: &str) -> bool {
 }
 
 fn seeded() -> ProptestConfig {
-    ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() }
+    ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), cases: 4_000, ..ProptestConfig::default() }
 }
 
 /// Paths of patterns, made of few characters so that they overlap often.
