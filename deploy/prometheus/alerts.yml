@@ -348,7 +348,7 @@ groups:
           severity: ticket
         annotations:
           summary: "log time of partition {{ $labels.partition }} has stopped in region {{ $labels.region }}"
-          description: "A clock is over an hour ahead, so nothing expires: docs/operations/held-clock.md."
+          description: "A clock is over an hour ahead, so records expire late: docs/operations/held-clock.md."
           runbook_url: https://holdfast.example/docs/operations/held-clock.md
 
       - alert: HoldfastLabelsLimited

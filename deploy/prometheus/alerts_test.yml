@@ -60,7 +60,7 @@ tests:
           - exp_labels: { severity: ticket, cluster_id: pay, region: us, partition: "0" }
             exp_annotations:
               summary: log time of partition 0 has stopped in region us
-              description: "A clock is over an hour ahead, so nothing expires: docs/operations/held-clock.md."
+              description: "A clock is over an hour ahead, so records expire late: docs/operations/held-clock.md."
               runbook_url: https://holdfast.example/docs/operations/held-clock.md
 
   - name: one Prometheus in region us, while region eu holds the lease of its home

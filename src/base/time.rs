@@ -121,22 +121,24 @@ impl fmt::Display for Span {
 
 /// The effect of a clock reading on log time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Advance {
-    /// The new log time: the later of the old one and the clock.
-    To(LogTime),
-    /// The clock is too far ahead. Log time stops until an operator accepts the jump.
-    Held,
+pub(crate) struct Advance {
+    /// The new log time.
+    pub(crate) to: LogTime,
+    /// Whether the clock is too far ahead for log time to follow it before an operator accepts the jump.
+    pub(crate) is_clock_ahead: bool,
 }
 
 /// Advances log time to a clock reading, which is in milliseconds since the Unix epoch. The first reading of a new log
 /// is always accepted; later ones may be ahead by at most [`crate::base::limits::MAX_CLOCK_JUMP_MS`], unless `accepted`.
-#[must_use]
-pub fn advance(log_time: LogTime, clock_unix_ms: u64, accepted: bool) -> Advance {
-    let jump = clock_unix_ms.saturating_sub(log_time.unix_ms());
-    if jump > crate::base::limits::MAX_CLOCK_JUMP_MS && log_time != LogTime::default() && !accepted {
-        return Advance::Held;
-    }
-    Advance::To(log_time.max(LogTime::from_unix_ms(clock_unix_ms)))
+///
+/// A clock that is further ahead counts without `lead_ms`, the size of its jump. Log time then advances by what elapses,
+/// so that personal data still expires, and the jump itself expires nothing.
+pub(crate) fn advance(log_time: LogTime, clock_unix_ms: u64, lead_ms: u64, accepted: bool) -> Advance {
+    let is_near = |unix_ms: &u64| unix_ms.saturating_sub(log_time.unix_ms()) <= crate::base::limits::MAX_CLOCK_JUMP_MS;
+    let is_clock_ahead = !is_near(&clock_unix_ms) && log_time != LogTime::default() && !accepted;
+    let reading =
+        if is_clock_ahead { Some(clock_unix_ms.saturating_sub(lead_ms)).filter(is_near) } else { Some(clock_unix_ms) };
+    Advance { to: log_time.max(LogTime::from_unix_ms(reading.unwrap_or_default())), is_clock_ahead }
 }
 
 #[cfg(test)]
@@ -153,12 +155,23 @@ mod tests {
     }
 
     #[test]
-    fn log_time_never_goes_back_and_is_held_after_a_jump() {
-        let noon = LogTime::from_unix_ms(1_000_000_000);
-        assert_eq!(advance(LogTime::default(), 1_000_000_000, false), Advance::To(noon), "the first reading counts");
-        assert_eq!(advance(noon, 999, false), Advance::To(noon));
-        assert_eq!(advance(noon, 1_000_000_000 + 3_600_000, false), Advance::To(noon.plus_ms(3_600_000)));
-        assert_eq!(advance(noon, 1_000_000_000 + 3_600_001, false), Advance::Held);
-        assert_eq!(advance(noon, 1_000_000_000 + 3_600_001, true), Advance::To(noon.plus_ms(3_600_001)));
+    fn log_time_never_goes_back_and_skips_no_jump_unless_it_is_accepted() {
+        const NOON: u64 = 1_000_000_000;
+        const HOUR: u64 = 3_600_000;
+        for (log_time, clock, lead_ms, accepted, to, is_clock_ahead) in [
+            (0, NOON, 0, false, NOON, false),
+            (NOON, 999, 0, false, NOON, false),
+            (NOON, NOON + HOUR, 0, false, NOON + HOUR, false),
+            (NOON, NOON + HOUR + 1, 0, false, NOON, true),
+            (NOON, NOON + HOUR + 1, 0, true, NOON + HOUR + 1, false),
+            // After a jump of two hours: time elapses, the clock jumps again, goes back a little, or is corrected.
+            (NOON, NOON + 2 * HOUR + 7, 2 * HOUR, false, NOON + 7, true),
+            (NOON, NOON + 4 * HOUR, 2 * HOUR, false, NOON, true),
+            (NOON, NOON + 2 * HOUR - 7, 2 * HOUR, false, NOON, true),
+            (NOON, NOON + 7, 2 * HOUR, false, NOON + 7, false),
+        ] {
+            let expected = Advance { to: LogTime(to), is_clock_ahead };
+            assert_eq!(advance(LogTime(log_time), clock, lead_ms, accepted), expected, "{clock} {lead_ms}");
+        }
     }
 }

@@ -122,6 +122,8 @@ fn batches() {
     frozen("batch-v1-restored", &restored, &batch::encode(&restored), decode);
     let claims = samples::claims_batch();
     frozen("batch-v1-claims", &claims, &batch::encode(&claims), decode);
+    let elapsed = batch::Batch { clock_unix_ms: 7, operations: vec![batch::LogOperation::FollowElapsedTime] };
+    frozen("batch-v1-elapsed", &elapsed, &batch::encode(&elapsed), decode);
     // An empty batch at time 0 has no fields, so it needs no file.
     let minimal = batch::Batch { clock_unix_ms: 0, operations: Vec::new() };
     assert_eq!(decode(&batch::encode(&minimal)).ok(), Some(minimal));
@@ -315,6 +317,7 @@ fn messages() {
     message("entry-v1-batch", &batch);
     message("entry-v1-membership", &membership);
     message("group-state-v1", &samples::group_state());
+    message("group-state-v1-elapsed", &pb::GroupState { clock_lead_ms: 7_200_000, ..samples::group_state() });
     message("group-state-v1-joined", &samples::joined_state());
     message("identity-v1", &samples::identity());
     let snapshot = Some(pb::LogId { term: 2, node_id: 1, index: 6 });
@@ -334,6 +337,7 @@ fn every_file_is_read() {
         "batch-v1-control-3.hex",
         "batch-v1-control.hex",
         "batch-v1-credentials.hex",
+        "batch-v1-elapsed.hex",
         "batch-v1-failover.hex",
         "batch-v1-given-up.hex",
         "batch-v1-home-2.hex",
@@ -368,6 +372,7 @@ fn every_file_is_read() {
         "generation-v1.hex",
         "global-keys-v1.hex",
         "global-rows-v1.hex",
+        "group-state-v1-elapsed.hex",
         "group-state-v1-joined.hex",
         "group-state-v1.hex",
         "home-v1-voting.hex",

@@ -355,6 +355,7 @@ pub(crate) fn group_state() -> pb::GroupState {
         next_audit: 0,
         usage_counted: false,
         unfinished_indexed: false,
+        clock_lead_ms: 0,
         spanning: Vec::new(),
         vote_floor: 0,
         clock_jumps: Vec::new(),

@@ -93,7 +93,7 @@ fn text(status: &v1::StatusResponse, max_absence_s: Option<u64>) -> String {
         }
         if group.clock_held {
             text.push_str(&format!(
-                "\npartition {}: the clock is over an hour ahead of log time, which has stopped: if the data is an older \
+                "\npartition {}: the clock is over an hour ahead of log time, so records expire late: if the data is an older \
                  copy, it has lost keys and needs `holdfast restore`. Otherwise check the clock, then \
                  run `holdfast ctl clock accept`\n",
                 group.partition

@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 
 use crate::base::ids::{Epoch, GroupId, HomeId};
 use crate::base::limits;
-use crate::base::time::{Advance, LogTime, advance};
+use crate::base::time::{LogTime, advance};
 use crate::consensus::raft::log_store::LogBounds;
 use crate::consensus::raft::types::{
     Address, EntryId, LogEntry, LoggedBatch, Members, NodeId, decode_entry, encode_entry, entry_id_from,
@@ -117,9 +117,7 @@ impl RecoveredGroup {
             EntryPayload::Membership(members) => self.members = members,
             EntryPayload::Normal(logged) => {
                 // If an operator accepted a jump of the clock, that entry precedes this one.
-                if let Advance::To(now) = advance(self.log_time, logged.batch.clock_unix_ms, false) {
-                    self.log_time = now;
-                }
+                self.log_time = advance(self.log_time, logged.batch.clock_unix_ms, 0, false).to;
                 for operation in &logged.batch.operations {
                     if let LogOperation::Open { epoch, .. } = operation {
                         self.epoch = self.epoch.max(*epoch);

@@ -84,6 +84,7 @@ pub(super) fn changes_config(entry: &LogEntry) -> bool {
         LogOperation::Key(_)
         | LogOperation::Sweep { .. }
         | LogOperation::Tick
+        | LogOperation::FollowElapsedTime
         | LogOperation::AcceptClock { .. }
         | LogOperation::Open { .. }
         | LogOperation::RotateClusterKey { .. }

@@ -26,8 +26,10 @@ pub struct GroupState {
     pub membership: Option<Arc<pb::StoredMembership>>,
     /// Log time.
     pub log_time: LogTime,
-    /// Whether log time has stopped, because the leader's clock jumped ahead.
+    /// Whether the leader's clock has jumped ahead, and log time stays behind it.
     pub clock_held: bool,
+    /// How far log time stays behind that clock. 0: log time stands still until the leader has proposed `FollowElapsedTime`.
+    pub(super) clock_lead_ms: u64,
     /// The clock reading up to which an operator accepted a jump, in milliseconds since the Unix epoch.
     pub(super) accepted_clock_unix_ms: u64,
     /// The accepted jumps, which delay expiry.
@@ -189,6 +191,7 @@ impl GroupState {
         for jump in &self.clock_jumps.0 {
             wire::message(to, 13, jump);
         }
+        wire::number(to, 14, self.clock_lead_ms);
     }
 
     /// Reads the stored message, which has neither the cluster configuration nor the homes of a global group.
@@ -198,6 +201,7 @@ impl GroupState {
             membership: message.membership.map(Arc::new),
             log_time: LogTime::from_unix_ms(message.log_time_unix_ms),
             clock_held: message.clock_held,
+            clock_lead_ms: message.clock_lead_ms,
             accepted_clock_unix_ms: message.accepted_clock_unix_ms,
             homes: Arc::new(message.homes.iter().map(RegionalHome::from_message).collect::<Result<_, _>>()?),
             cluster_keys: message.cluster_keys.iter().map(cluster_key_from).collect::<Result<_, _>>()?,
@@ -312,6 +316,7 @@ mod tests {
             unfinished_indexed: true,
             vote_floor: 70,
             clock_jumps: vec![pb::ClockJump { skipped_ms: 8, last_deadline_unix_ms: 9 }],
+            clock_lead_ms: 7_200_000,
         }
     }
 

@@ -44,7 +44,7 @@ use crate::base::clock::{self, Monotonic};
 use crate::base::ids::RegionName;
 use crate::base::limits;
 use crate::base::telemetry::metrics;
-use crate::base::time::{Advance, LogTime, advance};
+use crate::base::time::{LogTime, advance};
 use crate::consensus::state_machine::record_cache::RecordCache;
 use crate::consensus::state_machine::usage_delta::UsageDelta;
 use crate::rules::cluster_config;
@@ -160,10 +160,12 @@ impl StateMachine {
         self.unwritten.started_at.get_or_insert_with(clock::monotonic);
         self.unwritten.operations = self.unwritten.operations.saturating_add(batch.operations.len());
         let is_accepted = batch.clock_unix_ms <= self.state.accepted_clock_unix_ms;
-        let advanced = advance(self.state.log_time, batch.clock_unix_ms, is_accepted);
-        self.state.clock_held = advanced == Advance::Held;
-        if let Advance::To(now) = advanced {
-            self.state.log_time = now;
+        let advanced = advance(self.state.log_time, batch.clock_unix_ms, self.state.clock_lead_ms, is_accepted);
+        (self.state.log_time, self.state.clock_held) = (advanced.to, advanced.is_clock_ahead);
+        if !advanced.is_clock_ahead {
+            self.state.clock_lead_ms = 0;
+        } else if batch.operations.contains(&LogOperation::FollowElapsedTime) {
+            self.state.clock_lead_ms = batch.clock_unix_ms.saturating_sub(advanced.to.unix_ms());
         }
         self.unwritten.batch.reserve(batch.operations.len().saturating_mul(USUAL_OPERATION_BYTES));
         self.unwritten.changes.reserve(batch.operations.len());
@@ -208,7 +210,7 @@ impl StateMachine {
                 if !self.state.founders.is_empty() => {}
             LogOperation::Key(operation) => return self.apply_key(operation, decide),
             LogOperation::Sweep { limit, from, settled } => return self.apply_sweep(*limit, *from, settled),
-            LogOperation::Tick => {}
+            LogOperation::Tick | LogOperation::FollowElapsedTime => {}
             LogOperation::AcceptClock { up_to_unix_ms, delays_expiry, signature } => {
                 let up_to = LogTime::from_unix_ms(*up_to_unix_ms);
                 if *delays_expiry {
@@ -218,7 +220,7 @@ impl StateMachine {
                 let accepted = self.state.accepted_clock_unix_ms.max(*up_to_unix_ms);
                 self.state.accepted_clock_unix_ms = accepted;
                 self.state.log_time = self.state.log_time.max(up_to);
-                self.state.clock_held = false;
+                (self.state.clock_held, self.state.clock_lead_ms) = (false, 0);
                 let target = format!("log time {accepted}");
                 self.audit(signature.as_ref(), AuditAction::AcceptClock, target, String::new());
             }

@@ -148,7 +148,7 @@ impl KeyService {
         served.partition.with_vault(Vault::require_root_key)?;
         let state = served.partition.group.state();
         if state.clock_held && served.partition.with_vault(|vault| Ok(vault.is_erased(key, state.log_time)))? {
-            let why = "log time has stopped, so a running erasure would erase this key's response too: check the \
+            let why = "log time is behind the clock, so a running erasure would erase this key's response too: check the \
                        clock, and that the data is no older copy, then run `holdfast ctl clock accept`";
             return Err(Cause::other(why, LONGEST_RETRY).definite());
         }

@@ -136,9 +136,21 @@ async fn maintain_as_leader(
                 partition = %partition.id(),
                 log_time_unix_ms = state.log_time.unix_ms(),
                 clock_unix_ms = clock::wall_unix_ms(),
-                "the clock is over an hour ahead of log time, so nothing expires: if the data is an older copy, it \
+                "the clock is over an hour ahead of log time, so records expire late: if the data is an older copy, it \
                  has lost keys and needs `holdfast restore`; otherwise check the clock, then `holdfast ctl clock accept`"
             );
+        }
+    }
+    if !accept_clock_jump && partition.homes.cluster_config().version.follows_elapsed_time() {
+        if state.clock_held {
+            propose(partition, LogOperation::FollowElapsedTime).await;
+        }
+        if let Some(view) = held_view {
+            let until = clock::monotonic().plus(IDLE_INTERVAL);
+            if let Err(error) = view.global.propose(partition.id(), Some(LogOperation::FollowElapsedTime), until).await
+            {
+                tracing::debug!(partition = %partition.id(), %error, "log time of the global group stands still");
+            }
         }
     }
     tick(partition, state.log_time.unix_ms()).await;

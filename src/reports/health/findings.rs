@@ -177,7 +177,7 @@ fn of_groups(found: &mut Findings, node_id: u64, vitals: &Vitals) {
     }
     if vitals.partitions.iter().any(|partition| partition.clock_held && partition.leads) {
         let summary = format!("The clock of node {node_id} is over an hour ahead of log time");
-        let advice = "Requests are served, but nothing expires. If the nodes were started on an older copy of their data, \
+        let advice = "Requests are served, but records expire late. If the nodes were started on an older copy of their data, \
             lost keys run again: use `holdfast restore`. Otherwise check the clock, and accept it if it is right.";
         found.add(&kinds::CLOCK_HELD, summary, advice);
     }

@@ -13,7 +13,7 @@
 //! | 14 | 0.5.0 | ended records are stored by their expiry; policies that store cookies |
 //! | 15 | 0.6.0 | a saga's checkpoints have an order |
 //! | 16 | 0.8.0 | policies that name the client's header, or limit the rate of a scope |
-//! | 17 | 0.10.0 | a key belongs to its caller; an unfinished saga does not expire; the story of a key; corrections; a loss of keys waits for an operator |
+//! | 17 | 0.10.0 | a key belongs to its caller; an unfinished saga does not expire; the story of a key; corrections; a loss of keys waits for an operator; log time advances after a jump of the clock |
 
 use std::fmt;
 
@@ -90,6 +90,11 @@ impl ClusterVersion {
 
     /// Whether every node knows the origin of positions, and the losses that wait for an operator.
     pub(crate) const fn has_losses(self) -> bool {
+        self.0 >= 17
+    }
+
+    /// Whether every node lets log time advance while a jump of the clock is not accepted.
+    pub(crate) const fn follows_elapsed_time(self) -> bool {
         self.0 >= 17
     }
 

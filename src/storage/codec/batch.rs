@@ -55,6 +55,8 @@ pub enum LogOperation {
     },
     /// Advances log time.
     Tick,
+    /// Lets log time advance by what elapses from this entry on, while a jump of the clock is not accepted.
+    FollowElapsedTime,
     /// An operator accepts a clock that jumped ahead.
     AcceptClock {
         /// Up to this clock reading, in milliseconds since the Unix epoch.
@@ -175,6 +177,7 @@ impl LogOperation {
             Self::AcceptClock { delays_expiry, .. } => *delays_expiry,
             Self::Key(_)
             | Self::Tick
+            | Self::FollowElapsedTime
             | Self::Open { .. }
             | Self::RotateClusterKey { .. }
             | Self::Config(_)
@@ -193,6 +196,7 @@ impl LogOperation {
             Self::Key(operation) => operation.envelope.len() + checkpoint_bytes(&operation.command.kind) + 256,
             Self::Sweep { .. }
             | Self::Tick
+            | Self::FollowElapsedTime
             | Self::AcceptClock { .. }
             | Self::Open { .. }
             | Self::Epoch { .. }
@@ -264,6 +268,7 @@ pub fn operation_to(operation: &LogOperation) -> pb::Operation {
                 settled: settled.iter().map(settled_to).collect(),
             }),
             LogOperation::Tick => To::Tick(pb::Tick {}),
+            LogOperation::FollowElapsedTime => To::FollowElapsedTime(pb::Blank {}),
             LogOperation::AcceptClock { up_to_unix_ms, delays_expiry, signature } => {
                 let signature = signature.as_ref().map(signature_to);
                 To::AcceptClock(pb::AcceptClock {
@@ -333,6 +338,7 @@ fn operation_with(operation: pb::Operation, names: &mut NameCache) -> Result<Log
             settled: sweep.settled.into_iter().map(settled_from).collect::<Result<_, _>>()?,
         },
         From::Tick(_) => LogOperation::Tick,
+        From::FollowElapsedTime(_) => LogOperation::FollowElapsedTime,
         From::AcceptClock(accept) => LogOperation::AcceptClock {
             up_to_unix_ms: accept.up_to_unix_ms,
             delays_expiry: accept.delays_expiry,

@@ -49,6 +49,29 @@ fn an_accepted_jump_shortens_no_retention() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_record_expires_after_its_retention_while_a_jump_is_not_accepted() -> anyhow::Result<()> {
+    for shape in [&["eu"], THREE] {
+        run_scenario_in(&Setting::new(1, shape), 1, async |regions| {
+            let nodes: Vec<u64> = regions.world.nodes().collect();
+            let policy = "[policy.all]\nendpoints = [\"*\"]\nseverity = \"high\"\nretention = \"2h\"\n";
+            policies::apply(regions.world.api(1)?, 0, policy).await?;
+            let keys = [uuid()];
+            order(regions.at(1)?, &keys[0]).await?;
+            for minutes in [4 * 24 * 60, 50, 50] {
+                environment::skip(minutes * MINUTE);
+                sleep(SWEPT).await;
+            }
+            expect_replayed(&regions, &nodes, &keys).await?;
+            environment::skip(50 * MINUTE);
+            let grant = until(regions.at(1)?, ReserveCall::new(&keys[0], 2), granted).await?;
+            ensure!(grant.attempt == 1, "the key has expired after its retention: {grant:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_jump_is_refused_while_it_would_shorten_retentions() -> anyhow::Result<()> {
     run_scenario_in(&Setting { version: ClusterVersion(12), ..Setting::new(1, &["eu"]) }, 1, async |regions| {
         environment::skip(4 * 24 * 60 * MINUTE);

@@ -30,7 +30,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
     let body = html! {
         @if is_held {
             (notice(Level::Warning, html! {
-                "Log time has stopped in this region, so nothing expires. "
+                "Log time is over an hour behind the clock in this region, so records expire late. "
                 @if visit.may_act() { a href=(link("accept-clock", &[])) { "Accept the clock" } }
             }))
         }
