@@ -130,7 +130,8 @@ pub(crate) struct Settings {
     pub(crate) health_metrics: Option<bool>,
 
     /// Whether `listen` may be reachable from other machines although `tls` or `auth` is not `require`, and `peer_listen`
-    /// although `peer_tls` is not. The node logs a warning
+    /// although `peer_tls` is not. With `auth = "require"`, a `peer_listen` without TLS needs it on loopback too. The node
+    /// logs a warning
     #[arg(long, env = "HOLDFAST_INSECURE", hide_env_values = true, value_name = "BOOL")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) insecure: Option<bool>,

@@ -60,6 +60,21 @@ pub(super) fn resolve(
         }
         exposed.push(format!("{reachable} with {modes}"));
     }
+    // Whoever can call that port can join as a node, and then has every response without a token.
+    let open_port = peer_listen.filter(|address| address.ip().is_loopback() && peer_tls.mode() != TlsMode::Require);
+    if let Some(address) = open_port.filter(|_| auth == AuthMode::Require) {
+        let effect = format!(
+            "every user of this machine can join as a node at peer_listen = {address}, in spite of auth = require"
+        );
+        if !is_insecure {
+            let why = format!(
+                "{effect}: it has peer_tls = {}, so use the mode require, or set insecure = true (--insecure)",
+                peer_tls.mode()
+            );
+            return Err(SettingsError::new(&["peer_listen", "auth"], why));
+        }
+        exposed.push(effect);
+    }
     let warning = if exposed.is_empty() { "no port needs it: remove it".to_owned() } else { exposed.join("; ") };
     Ok(Security { tls, peer_tls, auth, insecure_warning: is_insecure.then_some(warning) })
 }

@@ -95,6 +95,18 @@ async fn beyond_loopback_a_node_needs_require_or_insecure() -> anyhow::Result<()
 }
 
 #[tokio::test]
+async fn a_node_that_requires_tokens_admits_no_unknown_node_on_loopback() -> anyhow::Result<()> {
+    let folder = TestFolder::new()?;
+    let own = Authority::new(folder.root(), "ours")?.issue("node", &[NODE_NAME], |_| {})?;
+    let open = server(&folder).flag("--auth", "require").flag("--peer-listen", "127.0.0.1:7401").switch("--check");
+    for weak in [open.clone(), own.on_peer_port(open.clone()).without("--peer-tls").flag("--peer-tls", "allow")] {
+        ensure!(output_of(weak.clone(), 2).await?.contains("can join as a node"));
+        ensure!(output_of(weak.switch("--insecure"), 0).await?.contains("can join as a node"));
+    }
+    output_of(own.on_peer_port(open), 0).await.map(drop)
+}
+
+#[tokio::test]
 async fn the_health_port_can_serve_probes_without_metrics() -> anyhow::Result<()> {
     let folder = TestFolder::new()?;
     let node = server(&folder).switch("--health-metrics=false").run().await?;
