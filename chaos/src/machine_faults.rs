@@ -138,7 +138,8 @@ impl Strace {
         Self::inject(pid, "pread64", &format!("delay_enter={}", delay.as_micros()), place).await
     }
 
-    async fn inject(pid: u32, calls: &str, fault: &str, place: &Path) -> anyhow::Result<Self> {
+    /// Like [`Self::attach`], with the system calls and the fault as strace names them.
+    pub async fn inject(pid: u32, calls: &str, fault: &str, place: &Path) -> anyhow::Result<Self> {
         let messages = place.join("strace-messages.log");
         let child = Command::new("strace")
             .args(["-f", "-e", &format!("trace={calls}"), "-e", &format!("inject={calls}:{fault}"), "-o"])

@@ -33,7 +33,7 @@ const KEYS_PER_SNAPSHOT: u64 = 100;
 const DELETED_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Starts `holdfast ctl backup` with its output in a file.
-fn start(address: SocketAddr, file: &Path, words: &[&str]) -> anyhow::Result<Child> {
+pub(crate) fn start(address: SocketAddr, file: &Path, words: &[&str]) -> anyhow::Result<Child> {
     let mut command = Command::new(harness::binary()?);
     command.args(["ctl", "--address", &address.to_string(), "backup"]).args(words);
     command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(File::create(file)?).stderr(Stdio::piped());

@@ -34,6 +34,7 @@ mod api_garbage;
 mod api_grpc;
 mod api_hostile;
 mod backup;
+mod backup_faults;
 mod certificates;
 mod chaos;
 mod cluster_faults;

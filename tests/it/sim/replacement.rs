@@ -208,6 +208,21 @@ fn every_key_gets_an_answer_after_a_region_is_replaced() -> anyhow::Result<()> {
     (first..first + u64::from(harness::number("SEEDS", SEEDS)?)).try_for_each(simulate)
 }
 
+#[test]
+fn another_region_may_fail_once_the_lost_one_is_removed() -> anyhow::Result<()> {
+    let setting = Setting { founders: 3, ..Setting::new(1, &["eu", "us", "ap", "sa"]) };
+    run_scenario_in(&setting, 1, async |regions| {
+        let random = SeededRng::new(regions.world.setting.seed);
+        let mut replacement = Replacement { regions, random, lost: 1, voter: 2, unaware: 3 };
+        replacement.replace().await?;
+        replacement.regions.world.crash(&[3]).await;
+        for node in [2, SPARE] {
+            key_calls::until(replacement.regions.at(node)?, ReserveCall::new(&uuid(), 1), granted).await?;
+        }
+        Ok(())
+    })
+}
+
 /// With this seed, a service completes a key in the lost region after the first cut.
 #[test]
 fn a_response_that_is_destroyed_with_its_region_breaks_no_promise() -> anyhow::Result<()> {

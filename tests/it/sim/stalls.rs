@@ -109,44 +109,59 @@ fn no_order_is_left_behind_when_the_backlog_fills_up_before_the_handover() -> an
     })
 }
 
-/// A leader answers orders after `fault` has struck its disk, flushes its state, and loses power. Once it has started
+#[derive(Clone, Copy)]
+enum Role {
+    Leader,
+    /// It leads no partition.
+    Follower,
+}
+
+/// A node answers orders after `fault` has struck its disk, flushes its state, and loses power. Once it has started
 /// again, another node dies.
-fn survives_a_power_cut_after(fault: fn(u64), seeds: u32) -> anyhow::Result<()> {
-    run_scenario_in(&three_nodes(), seeds, async move |regions| {
+fn survives_a_power_cut_after(role: Role, fault: fn(u64), seeds: u32) -> anyhow::Result<()> {
+    let (setting, offset) = match role {
+        Role::Leader => (three_nodes(), 0),
+        Role::Follower => (Setting { partitions: 1, ..three_nodes() }, 1),
+    };
+    run_scenario_in(&setting, seeds, async move |regions| {
         let (world, mut random) = (&regions.world, SeededRng::new(regions.world.setting.seed));
-        let leader = *leaders(world, 1).await?.first().context("no leader")?;
-        let (mut keys, _) = orders(&regions, leader, STALL / 10).await?;
-        fault(leader);
+        let struck = (*leaders(world, 1).await?.first().context("no leader")? + offset - 1) % 3 + 1;
+        let (mut keys, _) = orders(&regions, struck, STALL / 10).await?;
+        fault(struck);
         for _ in 0..random.random_range(1..4) {
-            keys.extend(orders(&regions, leader, STALL / 10).await?.0);
-            let node = world.running(leader).context("the leader has stopped")?;
+            keys.extend(orders(&regions, struck, STALL / 10).await?.0);
+            let node = world.running(struck).context("the node has stopped")?;
             for group in node.groups() {
                 // A snapshot waits for the log. A flush does not, and takes what it may.
                 let _waits = group.snapshot().now_or_never();
                 group.store().flush()?;
             }
         }
-        world.crash(&[leader]).await;
+        world.crash(&[struck]).await;
         environment::set_lying(false);
-        environment::set_sync_duration_of(host(leader), SYNC);
-        world.start(&[leader]).await;
+        environment::set_sync_duration_of(host(struck), SYNC);
+        world.start(&[struck]).await;
         sleep(Duration::from_millis(random.random_range(0..1_000))).await;
-        world.crash(&[(leader + random.random_range(0..2)) % 3 + 1]).await;
+        world.crash(&[(struck + random.random_range(0..2)) % 3 + 1]).await;
         sleep(SETTLED).await;
-        regions.until_granted(leader, "eu").await?;
-        expect_replayed(&regions, &[leader], &keys).await
+        regions.until_granted(struck, "eu").await?;
+        expect_replayed(&regions, &[struck], &keys).await
     })
 }
 
 #[test]
 fn a_node_that_loses_power_ahead_of_its_log_starts_and_loses_no_key() -> anyhow::Result<()> {
-    survives_a_power_cut_after(|node| environment::set_sync_duration_of(host(node), STALL), 4)
+    let stall = |node| environment::set_sync_duration_of(host(node), STALL);
+    [Role::Leader, Role::Follower].into_iter().try_for_each(|role| survives_a_power_cut_after(role, stall, 4))
 }
 
 /// Shows that the test above works. If the log claims to be synced at once, the flush does not wait for it.
 #[test]
 fn a_flush_that_does_not_wait_for_the_log_is_found() -> anyhow::Result<()> {
-    let found = survives_a_power_cut_after(|_| environment::set_lying(true), 4).err().map(|error| format!("{error:#}"));
-    ensure!(found.as_ref().is_some_and(|found| found.contains("stored data is damaged")), "{found:?}");
+    for role in [Role::Leader, Role::Follower] {
+        let found = survives_a_power_cut_after(role, |_| environment::set_lying(true), 4).err();
+        let found = found.map(|error| format!("{error:#}"));
+        ensure!(found.as_ref().is_some_and(|found| found.contains("stored data is damaged")), "{found:?}");
+    }
     Ok(())
 }

@@ -1,0 +1,89 @@
+//! A disk that fails during a backup. The backup fails too, or it has every key that was acknowledged before it began.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use anyhow::ensure;
+
+use crate::acknowledged_keys::{self, AcknowledgedKey};
+use crate::backup;
+use crate::client::Client;
+use crate::cluster::{self, ClusterConfig};
+use crate::harness::{NodeCommand, TestFolder};
+use crate::machine_faults::{Requirement, Strace, available};
+use crate::restore::{accept_loss, restore};
+
+/// Makes a backup. If that reports success, restores it and checks the keys. Returns whether it has reported success.
+async fn fails_or_has(
+    keys: &[AcknowledgedKey],
+    node: SocketAddr,
+    folder: &Path,
+    gone: &[&str],
+) -> anyhow::Result<bool> {
+    let (file, data_dir) = (folder.join("backup.tar"), folder.join("restored"));
+    let (is_complete, _) = backup::end(backup::start(node, &file, &["--max-speed", "1GiB"])?).await?;
+    if is_complete {
+        restore(&data_dir, &[&["--from", &*file.to_string_lossy()], gone].concat()).await?;
+        let restored = match gone {
+            [] => NodeCommand::new(&data_dir),
+            _ => NodeCommand::new(&data_dir)
+                .server()
+                .without("--region")
+                .flag("--node-id", 1)
+                .flag("--join", "127.0.0.1:9")
+                .flag("--peer-listen", "127.0.0.1:0"),
+        };
+        let restored = restored.run().await?;
+        accept_loss(restored.address()).await?;
+        acknowledged_keys::expect_all(restored.address(), keys).await?;
+    }
+    Ok(is_complete)
+}
+
+/// Fails the first call of each kind in every thread, then the second, and so on until a backup makes no further one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_error_at_any_step_fails_the_backup_or_loses_no_key() -> anyhow::Result<()> {
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    let mut failures = 0;
+    for (calls, error) in
+        [("fdatasync", "EIO"), ("fsync", "EIO"), ("/^link", "ENOSPC"), ("/^rename", "ENOSPC"), ("/^mkdir", "ENOSPC")]
+    {
+        for step in 1.. {
+            let place = TestFolder::new()?;
+            let node = place.start().run().await?;
+            let keys = acknowledged_keys::fill(&Client::grpc(node.address())?, 0..40, &[100, 60_000]).await?;
+            let strace = Strace::inject(node.pid(), calls, &format!("error={error}:when={step}"), place.root()).await?;
+            let result = fails_or_has(&keys, node.address(), place.root(), &[]).await;
+            let is_complete = result.map_err(|error| error.context(format!("{calls} {step}")))?;
+            strace.detach()?;
+            failures += u32::from(!is_complete);
+            if !std::fs::read_to_string(place.root().join("strace.log"))?.contains("(INJECTED)") {
+                ensure!(
+                    is_complete && step > 1,
+                    "without an error at {calls} {step}, the backup is complete: {is_complete}"
+                );
+                break;
+            }
+        }
+    }
+    ensure!(failures > 0, "no error has reached a backup");
+    Ok(())
+}
+
+/// The other two nodes commit the keys, so this one has answered for entries that its log never gets.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sync_that_stalls_and_then_fails_leaves_no_backup_that_lacks_keys() -> anyhow::Result<()> {
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
+        let (address, pid) = (cluster.addresses(1)?.api, cluster.process(1)?.pid());
+        let _strace = Strace::inject(pid, "fdatasync", "error=EIO:delay_enter=2000000:when=1", cluster.root()).await?;
+        let keys = acknowledged_keys::fill(&Client::grpc(address)?, 0..40, &[100]).await?;
+        fails_or_has(&keys, address, cluster.root(), &["--gone", "2,3"]).await?;
+        cluster.kill(1)
+    })
+    .await
+}
