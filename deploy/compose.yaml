@@ -3,6 +3,7 @@
 #
 #   make image
 #   docker compose -f deploy/compose.yaml up -d
+#   docker compose -f deploy/compose.yaml exec eu holdfast init     only the first time
 #
 # Nothing here has TLS or tokens, so every port is published on 127.0.0.1 only. Do not use this file in production.
 

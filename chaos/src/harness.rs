@@ -84,8 +84,10 @@ pub struct NodeCommand {
 enum Mode {
     /// `dev`, without configuration.
     Dev,
-    /// `server`, with every setting as a flag.
+    /// `server`, with every setting as a flag. `init` runs before it, unless the node joins a cluster.
     Server,
+    /// `server`, without `init` before it if the data directory is empty.
+    ServerWithoutInit,
 }
 
 /// Why a node did not start.
@@ -139,6 +141,11 @@ impl NodeCommand {
     pub fn server(mut self) -> Self {
         self.mode = Mode::Server;
         self.flag("--region", "local").flag("--log", "warn,holdfast::cli=info")
+    }
+
+    /// Runs only `holdfast server`, as a restart does.
+    pub fn without_init(self) -> Self {
+        Self { mode: Mode::ServerWithoutInit, ..self }
     }
 
     /// Adds a flag and its value.
@@ -256,8 +263,13 @@ impl NodeCommand {
         }
         let subcommand = match self.mode {
             Mode::Dev => "dev",
-            Mode::Server => "server",
+            Mode::Server | Mode::ServerWithoutInit => "server",
         };
+        let joins = self.flags.iter().any(|flag| flag.starts_with("--join"));
+        if matches!(self.mode, Mode::Server) && !joins && !self.data_dir.join("identity").exists() {
+            // A refusal is that of the start too, and earlier releases need no such command.
+            Command::new(&binary).args(["init", "--data-dir"]).arg(&self.data_dir).output()?;
+        }
         command.args([subcommand, "--listen", &self.listen.to_string(), "--data-dir"]);
         command.arg(&self.data_dir).args(&self.flags);
         command.env("NO_COLOR", "1").env("HOLDFAST_TENANTS", "any").stdin(Stdio::null());

@@ -17,9 +17,6 @@ commonLabels: {}
 cluster:
   # Required. 1-63 of a-z 0-9 and -.
   id: ""
-  # Whether nodes with empty volumes may create the cluster. Pass it to the first install only, and keep it out of your values file:
-  # while it is true, the loss of all volumes starts an empty cluster, which grants every key again.
-  create: false
   # For a new cluster, 4 are usually enough, and faster: docs/guides/capacity.md.
   partitions: 16
   # Which tenants may have keys: `registered` or `any`.

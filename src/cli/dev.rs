@@ -13,7 +13,7 @@ use crate::base::humanize;
 use crate::base::limits;
 use crate::base::telemetry;
 use crate::cli::exit::{CommandError, Exit};
-use crate::cli::node_process::serve;
+use crate::cli::node_process::{Creation, serve};
 use crate::cli::output;
 use crate::cli::settings::resolve::{self, ResolvedSettings};
 use crate::cli::settings::{DEFAULT_LISTEN, Settings};
@@ -120,7 +120,7 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
     resolved.process.traces = dev.traces.settings()?;
     telemetry::init(resolved.log, resolved.log_format).map_err(anyhow::Error::new)?;
     let has_console = resolved.node.console != ConsoleMode::Off;
-    serve(resolved.node, resolved.process, |node| {
+    serve(resolved.node, resolved.process, Creation::AtOnce, |node| {
         Ok(output::emit(&welcome(node.local_addr(), &data, dev.tls, dev.auth, has_console))?)
     })
 }

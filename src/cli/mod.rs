@@ -16,6 +16,7 @@ mod fake_node;
 mod gateway;
 mod governance;
 mod incident;
+mod init;
 mod location;
 mod mock_bank;
 mod node_process;
@@ -62,6 +63,8 @@ enum Command {
     /// Make and install the certificates, settings and root key of each node
     #[command(subcommand)]
     Setup(setup::SetupCommand),
+    /// Create a new cluster, once. Until then, nodes with empty data directories wait
+    Init(init::Init),
     /// Start a node with the given settings
     Server(Box<server::Server>),
     /// Start a reverse proxy that protects the services behind it
@@ -137,6 +140,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> u8 {
     let ended = match cli.command {
         Command::Dev(dev) => dev::run(dev),
         Command::Setup(command) => setup::run(command),
+        Command::Init(init) => init::run(&init),
         Command::Server(server) => server::run(*server),
         Command::Gateway(gateway) => gateway::run(*gateway),
         Command::Ctl(ctl) => ctl::run(ctl),
@@ -151,6 +155,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> u8 {
         Command::Bench(bench) => bench::run(bench),
         Command::Completions { shell } => print_completions(shell),
     };
+    telemetry::flush();
     match ended {
         Ok(exit) => exit.code(),
         Err(problem) => {

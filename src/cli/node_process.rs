@@ -14,6 +14,7 @@ use crate::base::platform;
 use crate::base::telemetry::traces::{Exporter, Source, TraceSettings};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::settings::resolve::ProcessSettings;
+use crate::node::creation::wait_for_init;
 use crate::node::settings::NodeSettings;
 use crate::node::{Node, NodeError};
 use crate::serving::api::health_port::{self, NodeHealth};
@@ -23,6 +24,13 @@ use crate::storage::store::StoreError;
 const SHUTDOWN_MARGIN: Duration = Duration::from_millis(limits::SHUTDOWN_MARGIN_MS);
 /// How often freed memory goes back to the system. A busy node soon needs it again, and pays for each page.
 const TRIM_PERIOD: Duration = Duration::from_secs(30);
+
+/// When a node with an empty data directory creates a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Creation {
+    AtOnce,
+    AfterInit,
+}
 
 /// Starts the health port and a node, calls `announce` with the node, and serves.
 ///
@@ -35,9 +43,10 @@ const TRIM_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) fn serve(
     settings: NodeSettings,
     process: ProcessSettings,
+    creation: Creation,
     announce: impl FnOnce(&Node) -> Result<(), CommandError>,
 ) -> Result<Exit, CommandError> {
-    run_server(run(settings, process, announce))
+    run_server(run(settings, process, creation, announce))
 }
 
 /// Runs a server on threads of its own, and raises the limit of open files as far as the system allows.
@@ -69,6 +78,7 @@ async fn return_freed_memory() {
 async fn run(
     mut settings: NodeSettings,
     process: ProcessSettings,
+    creation: Creation,
     announce: impl FnOnce(&Node) -> Result<(), CommandError>,
 ) -> Result<Exit, CommandError> {
     let mut signals = Signals::new()?;
@@ -83,7 +93,13 @@ async fn run(
         health.set_busy_with(Some("starting"));
     }
     let shutdown_limit = process.linger + settings.drain + SHUTDOWN_MARGIN;
-    let starting = Node::start(settings, &health);
+    let starting = async {
+        let settings = match creation {
+            Creation::AtOnce => settings,
+            Creation::AfterInit => wait_for_init(settings, &health).await?,
+        };
+        Node::start(settings, &health).await
+    };
     let Some(node) = signals.unless_signaled(starting).await else { return Ok(Exit::Ok) };
     let node = node.map_err(node_start_error)?;
     let exporter =
@@ -171,6 +187,7 @@ pub(crate) fn exit_interrupted(signal: &str) {
 /// Ends the process at once. Exit handlers of libraries are skipped: RocksDB's threads still run, and the handlers
 /// would abort the process.
 fn end_process(exit: Exit) {
+    crate::base::telemetry::flush();
     signal_hook::low_level::exit(i32::from(exit.code()))
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::base::telemetry;
 use crate::base::tls::TlsError;
 use crate::cli::exit::{CommandError, Exit};
-use crate::cli::node_process::serve;
+use crate::cli::node_process::{Creation, serve};
 use crate::cli::output;
 use crate::cli::settings::resolve::ResolvedSettings;
 use crate::cli::settings::{Settings, validate};
@@ -25,6 +25,7 @@ Examples:
   holdfast server --data-dir /var/lib/holdfast --region-file /etc/holdfast/region.toml --node-id 2
   holdfast server --data-dir /var/lib/holdfast --node-id 4 --join 10.0.0.1:7401 --peer-listen 10.0.0.4:7401
 
+A node with an empty data directory joins its cluster. If there is none, it waits for `holdfast init`.
 A flag takes precedence over the environment variable, and that over the file.
 SIGTERM makes /readyz fail at once. The node serves clients for --linger-ms more, and stops when requests in flight \
 have completed; a second SIGTERM stops it at once.")]
@@ -75,7 +76,7 @@ pub(crate) fn run(server: Server) -> Result<Exit, CommandError> {
         tracing::warn!(%error, "the certificate lacks the address of this node");
     }
     let (tls, peer_tls, auth) = (node.tls.mode(), node.peer_tls.mode(), node.auth);
-    serve(node, process, |node| {
+    serve(node, process, Creation::AfterInit, |node| {
         let (address, region, node_id) = (node.local_addr(), node.region(), node.node_id());
         let (version, commit) = (env!("CARGO_PKG_VERSION"), telemetry::commit());
         tracing::info!(%address, %region, node_id, version, commit, %tls, %peer_tls, %auth, "serving");

@@ -6,6 +6,7 @@
 //! | [`settings`] | the settings of a node |
 //! | `identity` | the identity of its data directory |
 //! | `runs` | refuses a directory that went back in time or runs twice |
+//! | `creation` | waits for `holdfast init` before a cluster is created |
 //! | `bootstrap`, `join`, `member_search` | creates a cluster, or joins one; finds members at new addresses |
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
 //! | `leader_balancer`, `peer_monitor`, `peer_vitals` | distributes Raft leaders; monitors the other members; keeps their state |
@@ -18,6 +19,7 @@
 mod admin_socket;
 mod bootstrap;
 mod catch_up;
+pub(crate) mod creation;
 mod expansion;
 mod hello;
 mod identity;
@@ -390,6 +392,7 @@ impl StartingNode {
         }
         let peers = Peers::with_runs(me, identity::facts(&identity), settings.peer_tls.clone(), runs);
         let cluster = Cluster::new(peers, made || founders.is_some());
+        cluster.set_may_create(store::may_create_cluster(&settings.data_dir));
         cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));
         let (stop_peers, stop) = signal::channel(false);
         let mut peer_service = JoinSet::new();
@@ -455,6 +458,9 @@ fn start_tasks(
     let (publish_replies, replies) = signal::channel(peer_monitor::Replies::new());
     tasks.spawn(peer_monitor::monitor_other_regions(Arc::clone(cluster), publish_replies).boxed());
     tasks.spawn(expansion::expand(Arc::clone(cluster), settings.data_dir.clone()).boxed());
+    if store::may_create_cluster(&settings.data_dir) {
+        tasks.spawn(creation::withdraw_permission(Arc::clone(cluster), settings.data_dir.clone()).boxed());
+    }
     if settings.peer_listen.is_some() {
         tasks.spawn(join::announce(Arc::clone(cluster), settings.cluster_source.clone()).boxed());
         tasks.spawn(peer_monitor::ping_voters(Arc::clone(cluster)).boxed());

@@ -163,6 +163,8 @@ pub struct JoinSettings {
     pub homes: Option<Vec<String>>,
     /// Which tenants may have keys.
     pub tenants: Option<AllowedTenants>,
+    /// The region file, if it has this node. After `holdfast init` the node creates the cluster by it, and does not join.
+    pub plan: Option<RegionFile>,
 }
 
 impl JoinSettings {

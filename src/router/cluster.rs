@@ -35,6 +35,8 @@ const FIRST_REPLY_PERIOD: Duration = Duration::from_millis(20);
 pub struct Cluster {
     peers: Arc<Peers>,
     has_raft_state: bool,
+    /// Whether the data directory had the permission to create the cluster when this node started.
+    may_create: AtomicBool,
     started: Monotonic,
     /// Weak, since a stopping node waits until its groups are dropped.
     region: OnceLock<Weak<Region>>,
@@ -151,12 +153,18 @@ impl Cluster {
         Arc::new(Self {
             peers,
             has_raft_state: made,
+            may_create: AtomicBool::new(false),
             started: clock::monotonic(),
             region,
             is_stopping: stopping,
             recorded_version,
             change_lock: changing,
         })
+    }
+
+    /// Sets whether this node has the permission to create the cluster, which other nodes then take over.
+    pub(crate) fn set_may_create(&self, may_create: bool) {
+        self.may_create.store(may_create, Ordering::Relaxed);
     }
 
     /// Adds the groups, once they have started.
@@ -244,6 +252,7 @@ impl Cluster {
             initial_version: self.region().map_or(0, |region| region.initial_version().0),
             program: format!("{} ({:.10})", env!("CARGO_PKG_VERSION"), telemetry::commit()),
             made: self.is_created(),
+            may_create: self.may_create.load(Ordering::Relaxed),
             members,
             stopping: self.is_stopping(),
             global_members,

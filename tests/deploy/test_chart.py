@@ -137,7 +137,7 @@ def test_lint() -> None:
 
 @pytest.mark.parametrize("version", [["--kubernetes-version=1.31"], []], ids=["1.31", "newest"])
 def test_manifests_are_valid(tmp_path: Path, version: list[str]) -> None:
-    objects = render(EXAMPLE) + render(EVERY_OPTION) + render(TRIAL, regions(1, 4, 7), {"cluster": {"create": True}})
+    objects = render(EXAMPLE) + render(EVERY_OPTION) + render(TRIAL, regions(1, 4, 7))
     distinct = list({json.dumps(each): each for each in objects}.values())
     done = validate(yaml.safe_dump_all(distinct), tmp_path, *version)
     # An unknown kind is only a warning, so the objects that passed are counted.
@@ -170,8 +170,8 @@ REFUSED: list[tuple[Mapping[str, object], str]] = [
     ({"cluster": {"homes": ["us"]}}, "lacks the region eu"),
     ({"nodes": 4}, "set an odd number"),
     ({"join": ["a:7401"]}, "set firstNodeId"),
-    ({"join": ["a:7401"], "firstNodeId": 4, "cluster": {"create": True}}, "omit cluster.create"),
-    ({"restore": {"node": 2}, "cluster": {"create": True}}, "starts a restored node alone"),
+    ({"cluster": {"create": True}}, "holdfast init"),
+    ({"restore": {"node": 2}, "join": ["a:7401"]}, "starts a restored node alone"),
     ({"restore": {"node": 2}, "join": ["a:7401"], "firstNodeId": 4}, "omit restore"),
     ({"restore": {"node": 2}, "image": {"tag": "0.9.0"}}, "with a newer image"),
     ({"gateway": {"config": ""}}, "set gateway.config"),
@@ -203,7 +203,7 @@ def test_every_setting_is_in_the_schema_or_set_by_the_chart(holdfast: Path) -> N
     settings = {flag.replace("-", "_") for flag in flags} - {"config", "check"}
     schema = json.loads((CHART / "values.schema.json").read_text())
     offered = set(schema["properties"]["settings"]["properties"])
-    created = render(EXAMPLE, {"cluster": {"create": True, "homes": ["eu", "us"]}})
+    created = render(EXAMPLE, {"cluster": {"homes": ["eu", "us"]}})
     files = [*find(created, "ConfigMap", "holdfast")["data"].values()]
     issuers = {"issuers": {"k8s": {"url": "https://127.0.0.1:1", "audience": "holdfast"}}}
     files.append(find(render(EXAMPLE, issuers, {"rootKeySecret": "k"}), "ConfigMap", "holdfast")["data"]["node.toml"])
@@ -228,7 +228,7 @@ def test_all_pods_get_further_variables_volumes_and_a_service_account() -> None:
 
 
 def test_the_program_accepts_two_regions_and_a_witness(holdfast: Path, tmp_path: Path) -> None:
-    values = regions(1, 4, 7, region="ap", cluster={"create": True})
+    values = regions(1, 4, 7, region="ap")
     values["cluster"]["regions"][2]["witness"] = True
     console = {"console": "read", "console_hosts": ["holdfast.example.com"]}
     objects = render(TRIAL, values, {"cluster": {"homes": ["eu", "us", "sa"]}, "settings": console})
@@ -334,7 +334,7 @@ def test_the_number_of_nodes_is_in_an_immutable_field() -> None:
 
     default = claims({})
     assert default not in [claims({"nodes": 5}), claims({"cluster": {"homes": ["eu", "us"]}})]
-    assert default == claims({"image": {"tag": "2"}, "cluster": {"create": True}, "pod": {"labels": {"a": "b"}}})
+    assert default == claims({"image": {"tag": "2"}, "pod": {"labels": {"a": "b"}}})
 
 
 def test_the_pod_monitor_names_the_jobs_of_the_alerts() -> None:

@@ -114,6 +114,7 @@ def test_commands_run_without_containers(
         environment = {key: relocate(value) for key, value in service.get("environment", {}).items()}
         started[name] = processes.start(name, [*host.prefix, *with_names, *command], environment)
 
+    run([holdfast, "init"], env={"HOLDFAST_DATA_DIR": str(tmp_path / "eu/var/lib/holdfast")})
     for name in REGIONS:
         check = [*hosts[name].prefix, holdfast, *SERVICES[name]["healthcheck"]["test"][2:]]
         wait_until(f"{name} to be healthy", lambda check=check: run(check, check=False).returncode == 0)
@@ -173,6 +174,7 @@ def test_file_starts_under_podman_and_survives_a_lost_region(holdfast: Path, net
         gateway = "http://127.0.0.1:8080"
         try:
             compose("up", "--detach")
+            compose("exec", "-T", "eu", "holdfast", "init")
             check_payments_and_metrics(gateway, Prometheus("http://127.0.0.1:9090"))
             assert call("GET", "http://127.0.0.1:3000/dashboards/holdfast/region.json").status == 200
             assert all(call("GET", f"http://127.0.0.1:{port}/healthz").status == 200 for port in (7510, 7520, 7530))

@@ -52,6 +52,7 @@ def start_single_region(processes: Processes, holdfast: Path, folder: Path) -> l
     for number, address in enumerate(addresses, 1):
         text += f'[[node]]\nid = {number}\napi = "{address}"\npeer = "{free_address()}"\n'
     (folder / "single.toml").write_text(text)
+    run([holdfast, "init", "--data-dir", folder / "single-1"])
     for number in "123":
         flags = ["--region-file", "single.toml", "--node-id", number, "--data-dir", f"single-{number}"]
         processes.start("node", [holdfast, "server", *flags, "--health-listen", "127.0.0.1:0"], cwd=folder)

@@ -65,6 +65,7 @@ def test_a_node_keeps_its_grants_in_the_volume(image: str, volume: str, network:
     settings = ["--data-dir=/var/lib/holdfast", "--region=eu", "--partitions=2", "--tenants=any", "--linger-ms=0"]
     settings += [f"--listen={host.address}:7400", "--insecure"]
     outcomes: list[str] = []
+    run([*on(host), f"--volume={volume}:/var/lib/holdfast", image, "init", settings[0]])
     for _ in range(2):
         name = f"holdfast-test-{secrets.token_hex(4)}"
         node = processes.start(
@@ -97,6 +98,7 @@ def test_it_resolves_names_and_trusts_its_roots(
     (tmp_path / "ca.pem").chmod(0o644)
     settings = ["--data-dir=data", "--region=eu", "--partitions=1", "--tls-cert=node.pem", "--tls-key=node.key"]
     settings += [f"--listen={host.address}:7400", "--insecure"]
+    run([holdfast, "init", settings[0]], cwd=tmp_path)
     processes.start("node", [*host.prefix, holdfast, "server", *settings], cwd=tmp_path)
     dnsmasq = [need_program("dnsmasq"), "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]
     dns = processes.start("dns", [*host.prefix, *dnsmasq, "--local=/test/", f"--host-record=store.test,{host.address}"])

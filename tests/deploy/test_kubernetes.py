@@ -34,7 +34,6 @@ VALUES: Object = {
     "rootKeySecret": "holdfast-root-key",
     "settings": {"linger_ms": 300},
 }
-CREATE: Object = {"cluster": {"create": True}}
 BACKUP: Object = {"backup": {"enabled": True, "keep": 2, "claimName": "holdfast-backups", "tokenSecret": "backup"}}
 
 
@@ -63,11 +62,16 @@ class Cluster:
 
     def create(self, *values: Object) -> None:
         """Installs one region, and stores a completed key."""
-        self.kubelet.apply(render(VALUES, *values, CREATE))
-        self.kubelet.wait_until_ready()
         self.kubelet.apply(render(VALUES, *values))
-        assert self.kubelet.outdated() == []
+        self.init("holdfast-1")
         self.prepare("holdfast-1")
+
+    def init(self, pod: str) -> None:
+        """Creates the cluster with the guide's command, and waits until all pods are ready."""
+        (command,) = set(re.findall(r"exec holdfast-1 -- (holdfast init .*)", GUIDE.read_text()))
+        self.kubelet.wait("the node", lambda: "holdfast init" in self.kubelet.pods[pod].process.log())
+        self.kubelet.execute(pod, *command.split())
+        self.kubelet.wait_until_ready()
 
     def prepare(self, pod: str) -> None:
         self.kubelet.wait("leaders", lambda: self.responds(pod, "status"))
@@ -252,7 +256,7 @@ def test_the_loss_of_all_volumes_creates_no_cluster(cluster: Cluster) -> None:
     cluster.assert_replays("holdfast-1", "first")
     kubelet.replace("holdfast-1", lose_volume=True)
     pod = kubelet.pods["holdfast-1"]
-    kubelet.wait("the advice", lambda: "no other member to join: restore a backup" in pod.process.log())
+    kubelet.wait("the advice", lambda: "mount its volume or restore a backup" in pod.process.log())
     assert (kubelet.probe(pod, "readinessProbe"), kubelet.probe(pod, "livenessProbe")) == (503, 200)
 
 
@@ -286,7 +290,8 @@ def test_a_restored_node_serves_no_caller_and_no_backup_until_the_loss_is_accept
 
 
 def test_an_insecure_trial_needs_no_secret(cluster: Cluster) -> None:
-    cluster.kubelet.apply(render(VALUES, CREATE, {"nodes": 1, "insecure": True, "tls": {"secretName": ""}}))
+    cluster.kubelet.apply(render(VALUES, {"nodes": 1, "insecure": True, "tls": {"secretName": ""}}))
+    cluster.init("holdfast-1")
     cluster.kubelet.wait_until_ready()
     cluster.wait_for_voters("holdfast-1", 1)
     cluster.back_up({"insecure": True, "tls": {"secretName": ""}, "backup": {"tokenSecret": ""}})
@@ -311,7 +316,8 @@ def test_different_root_keys_fail_the_status(cluster: Cluster) -> None:
 
 
 def test_the_stand_in_notices_unreadable_secrets(cluster: Cluster) -> None:
-    cluster.kubelet.apply(render(VALUES, CREATE, {"nodes": 1, "pod": {"securityContext": {"fsGroup": None}}}))
+    cluster.kubelet.apply(render(VALUES, {"nodes": 1, "pod": {"securityContext": {"fsGroup": None}}}))
+    cluster.init("holdfast-1")
     with pytest.raises(AssertionError, match=r"(?s)crash loop.*Permission denied"):
         cluster.kubelet.wait_until_ready()
 
@@ -414,7 +420,8 @@ def test_further_settings_variables_and_volumes_reach_the_node(cluster: Cluster)
         "volumeMounts": [{"name": "clients", "mountPath": "/etc/clients"}],
     }
     values = {"nodes": 1, "cluster": {"homes": ["eu", "us"]}, "settings": {"tls_client_ca": "/etc/clients/ca.crt"}}
-    kubelet.apply(render(VALUES, CREATE, values, {"pod": pod}))
+    kubelet.apply(render(VALUES, values, {"pod": pod}))
+    cluster.init("holdfast-1")
     kubelet.wait_until_ready()
     assert kubelet.pods["holdfast-1"].process.log().startswith("{")
     tenant = ["tenant", "create", "shop", "--home=us", "--actor=ada", "--reason=test"]
@@ -484,10 +491,9 @@ def create_three_regions(cluster: Cluster, nodes: int) -> Object:
         for name, first in first_ids.items()
     ]
     shared = {"nodes": nodes, "cluster": {"regions": regions}, "networkPolicy": {"enabled": False}}
-    for create in [CREATE, {}]:
-        for name in first_ids:
-            kubelet.apply(render(VALUES, shared, create, {"region": name}, release=f"holdfast-{name}", namespace=name))
-        kubelet.wait_until_ready()
+    for name in first_ids:
+        kubelet.apply(render(VALUES, shared, {"region": name}, release=f"holdfast-{name}", namespace=name))
+    cluster.init("holdfast-us-11")
     cluster.prepare("holdfast-eu-1")
     return shared
 

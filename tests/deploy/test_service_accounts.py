@@ -31,6 +31,8 @@ def test_a_service_account_has_its_role_also_without_the_api_server(
     (tmp_path / "issuers.toml").write_text(f'[k8s]\nurl = "{plane.url}"\naudience = "holdfast"\n{files}')
     api, health = (f"127.0.0.1:{free_port()}" for _ in range(2))
 
+    run([holdfast, "init", "--data-dir", tmp_path / "data"])
+
     def start() -> Process:
         flags = "--region=eu --partitions=1 --tenants=any --data-dir=data --auth=require --issuers-file=issuers.toml"
         command = [holdfast, "server", f"--listen={api}", f"--health-listen={health}", *flags.split()]

@@ -80,6 +80,7 @@ def start_regions(holdfast: Path, processes: Processes, folder: Path, collector:
     for number, (region, address) in enumerate(zip(["eu", "us", "ap"], addresses, strict=True), 1):
         text += f'[[node]]\nid = {number}\nregion = "{region}"\napi = "{address}"\npeer = "127.0.0.1:{free_port()}"\n'
     (folder / "regions.toml").write_text(text)
+    run([holdfast, "init", "--data-dir", folder / "1"])
     for number in "123":
         command = [holdfast, "server", "--region-file", folder / "regions.toml", "--node-id", number]
         command += ["--data-dir", folder / number, "--health-listen", "127.0.0.1:0"]

@@ -55,6 +55,8 @@ def start_server(program: Path, processes: Processes, data: Path, *flags: str, p
     cluster = f'cluster_id = "pay"\nregion = "eu"\npartitions = {partitions}\ntenants = "any"\n'
     file.write_text(f'{cluster}[[node]]\nid = 1\napi = "{api}"\npeer = "{peer}"\n')
     place = ["--region-file", file, "--node-id", "1", "--data-dir", data, "--health-listen", health]
+    if not data.exists():
+        run([program, "init", "--data-dir", data])
     process = processes.start(data.name, [program, "server", *place, *flags])
     wait_until("a ready node", lambda: call("GET", f"http://{health}/readyz").status == 200)
     return Node(program, api, process)

@@ -148,6 +148,7 @@ def regions(holdfast: Path, processes: Processes, tmp_path: Path) -> list[Node]:
         )
     )
     nodes: list[Node] = []
+    run([holdfast, "init", "--data-dir", tmp_path / next(iter(addresses))])
     for number, (region, address) in enumerate(addresses.items(), 1):
         flags = ["--node-id", str(number), "--data-dir", tmp_path / region]
         health = ["--health-listen", f"127.0.0.1:{free_port()}"]

@@ -12,7 +12,7 @@ import pytest
 
 from nodes import SIGNED, Node
 from reconciling import ENDPOINT, MARGIN, Shop
-from support.processes import Processes
+from support.processes import Processes, run
 from support.waiting import wait_until
 from support.web import free_port
 
@@ -34,6 +34,7 @@ def start_regions(holdfast: Path, processes: Processes, folder: Path) -> list[No
         )
     )
     nodes: list[Node] = []
+    run([holdfast, "init", "--data-dir", folder / REGIONS[-1]])
     for at, name in enumerate(REGIONS):
         flags = ["--node-id", str(at + 1), "--data-dir", folder / name, "--health-listen", "127.0.0.1:0"]
         process = processes.start(name, [holdfast, "server", "--region-file", file, *flags])

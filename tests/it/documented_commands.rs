@@ -252,6 +252,7 @@ async fn the_commands_that_secure_a_cluster_work() -> anyhow::Result<()> {
         (REGION, ""),
         ("holdfast setup create region.toml", ""),
         ("sed 's|/etc/holdfast|payments/node-1|; s|/var/lib/holdfast|data|' payments/node-1/node.toml > node.toml", ""),
+        ("holdfast init --data-dir data", "the node with the data directory data creates …"),
         ("holdfast server --config node.toml &", "… serving …address=10.0.0.1:7400…"),
         ("holdfast ctl --address unix:data/admin.sock token create ops --role operator > ops.token", ""),
         ("export HOLDFAST_ADDRESS=https://10.0.0.1:7400 HOLDFAST_TOKEN_FILE=ops.token", ""),
@@ -264,6 +265,7 @@ async fn the_commands_that_secure_a_cluster_work() -> anyhow::Result<()> {
         ("10.0.0.1:7400", format!("127.0.0.1:{}", free_port()?)),
         ("10.0.0.1:7401", format!("127.0.0.1:{}", free_port()?)),
         ("holdfast setup", format!("{} setup", crate::binary())),
+        ("holdfast init", format!("{} init", crate::binary())),
         ("holdfast server", format!("{} server --health-listen 127.0.0.1:0 --linger-ms 0", crate::binary())),
         ("holdfast ctl", format!("{} ctl", crate::binary())),
     ];

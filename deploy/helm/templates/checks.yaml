@@ -38,8 +38,8 @@
 {{- end }}
 
 {{- with include "holdfast.restoredNode" . }}
-{{- if or $values.cluster.create $values.join }}
-{{- fail "restore.node starts a restored node alone: omit cluster.create and join, or omit restore in a release that adds nodes" }}
+{{- if $values.join }}
+{{- fail "restore.node starts a restored node alone: omit join, or omit restore in a release that adds nodes" }}
 {{- end }}
 {{- if and $.Release.IsInstall (regexMatch `^v?0\.[1-9]\b` ($values.image.tag | default "")) }}
 {{- fail "a program before 0.10.0 serves callers before the lost keys are sealed: run the restore and the node with a newer image" }}
@@ -50,8 +50,11 @@
 {{- end }}
 {{- end }}
 
-{{- if and $values.join (or $values.cluster.create $regions) }}
-{{- fail "a release with join adds nodes to a running cluster: omit cluster.create and cluster.regions" }}
+{{- if $values.cluster.create }}
+{{- fail "cluster.create no longer creates a cluster: omit it or set it to false, and run `holdfast init` in one pod of a new cluster (docs/guides/deploy/kubernetes.md)" }}
+{{- end }}
+{{- if and $values.join $regions }}
+{{- fail "a release with join adds nodes to a running cluster: omit cluster.regions" }}
 {{- end }}
 {{- if and $values.join (eq (int $values.firstNodeId) 1) }}
 {{- fail "a release with join needs numbers that no node ever had: set firstNodeId" }}

@@ -10,11 +10,10 @@ data:
   node.toml: |
     {{- include "holdfast.nodeSettings" . | nindent 4 }}
     region = {{ quote .Values.region }}
-    {{- if .Values.cluster.create }}
+    # A node with an empty volume waits for a member, or for `holdfast init`.
+    join = {{ concat .Values.join (include "holdfast.addresses" (list . 7401) | fromJsonArray) | toJson }}
+    {{- if not (or .Values.join (include "holdfast.restoredNode" .)) }}
     region_file = "/etc/holdfast/settings/region.toml"
   region.toml: |
     {{- include "holdfast.regionFile" . | nindent 4 }}
-    {{- else }}
-    # A node with an empty volume waits for a member, and never creates a cluster.
-    join = {{ concat .Values.join (include "holdfast.addresses" (list . 7401) | fromJsonArray) | toJson }}
     {{- end }}

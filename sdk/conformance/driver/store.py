@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import os
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import quote
@@ -30,6 +31,9 @@ class Node:
         self._health_port = free_port()
         self._data = folder / f"{name}.data"
         own = ["--data-dir", str(self._data), "--health-listen", f"{HOST}:{self._health_port}"]
+        if "--join" not in flags:
+            # It fails if the node has data, and in a release before 0.10.0, which needs no such command.
+            subprocess.run([_program(), "init", "--data-dir", self._data], capture_output=True, check=False)
         self.process = Process([_program(), "server", *own, *flags], folder / f"{name}.log")
 
     async def start(self) -> None:

@@ -9,11 +9,17 @@ pub mod traces;
 use std::fmt;
 use std::io::IsTerminal as _;
 use std::str::FromStr;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
+use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 
 pub use self::log_throttle::LogThrottle;
+
+/// The thread that writes the log. Dropping the guard waits for the remaining lines.
+static LOG_WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
+/// Counts the lines that the thread had no room for.
+static DROPPED_LINES: OnceLock<ErrorCounter> = OnceLock::new();
 
 /// The git commit that the process was built from.
 static COMMIT: OnceLock<&str> = OnceLock::new();
@@ -109,13 +115,19 @@ impl FromStr for LogFilter {
 /// Writes the events that pass the filter to stderr, from now on and for the whole process. Colours are used only on a
 /// terminal, and never if `NO_COLOR` is set (<https://no-color.org>).
 ///
+/// A thread of its own writes the lines, and they are dropped while it is behind. Otherwise a full pipe that nobody reads
+/// would stop every task that logs.
+///
 /// # Errors
 /// When the process already has a logger.
 pub fn init(filter: LogFilter, format: LogFormat) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let writer = NonBlockingBuilder::default().buffered_lines_limit(super::limits::MAX_QUEUED_LOG_LINES);
+    let (writer, guard) = writer.thread_name("holdfast-stderr").finish(std::io::stderr());
+    let dropped_lines = writer.error_counter();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter.0)
-        .with_writer(log_targets::RenamedTargets(std::io::stderr))
+        .with_writer(log_targets::RenamedTargets(writer))
         .with_ansi(std::io::stderr().is_terminal() && !no_color)
         // Otherwise a failed write is reported on stderr, which panics if stderr is closed.
         .log_internal_errors(false);
@@ -123,7 +135,20 @@ pub fn init(filter: LogFilter, format: LogFormat) -> Result<(), LogError> {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
-    set.map_err(|_| LogError::AlreadyInitialized)
+    set.map_err(|_| LogError::AlreadyInitialized)?;
+    DROPPED_LINES.get_or_init(|| dropped_lines);
+    *LOG_WRITER.lock().unwrap_or_else(PoisonError::into_inner) = Some(guard);
+    Ok(())
+}
+
+/// Waits for up to a second until the log is written, and ends it. To be called before the process exits.
+pub(crate) fn flush() {
+    drop(LOG_WRITER.lock().unwrap_or_else(PoisonError::into_inner).take());
+}
+
+/// The number of log lines that were dropped because stderr did not take them.
+fn dropped_log_lines() -> usize {
+    DROPPED_LINES.get().map_or(0, ErrorCounter::dropped_lines)
 }
 
 #[cfg(test)]

@@ -79,6 +79,7 @@ fn configure(dir: &Path, round_trip: Duration) -> anyhow::Result<[Site; 3]> {
 /// If a process does not start, or the regions do not act for their homes in time.
 pub(super) async fn start(dir: &Path, round_trip: Duration) -> anyhow::Result<[Site; 3]> {
     let mut sites = configure(dir, round_trip)?;
+    crate::storage::store::permit_creation(&dir.join(NAMES[0]))?;
     for site in &mut sites {
         site.start()?;
     }

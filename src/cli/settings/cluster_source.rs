@@ -100,6 +100,7 @@ fn join_source(
         host_port(address).map_err(|why| SettingsError::value("join", address, why))?;
     }
     let addresses = addresses.to_vec();
+    let own_plan = plan.clone().filter(|plan| plan.founders.iter().any(|it| Some(it.node_id) == settings.node_id));
     Ok(match plan {
         Some(RegionFile { cluster_id, cluster_shape: shape, founders: _ }) => JoinSettings {
             addresses,
@@ -110,6 +111,7 @@ fn join_source(
             partitions: Some(u32::from(shape.partitions.get().get())),
             homes: Some(shape.homes.iter().map(|home| home.as_str().to_owned()).collect()),
             tenants: shape.tenants,
+            plan: own_plan,
         },
         None => JoinSettings {
             addresses,
@@ -118,6 +120,7 @@ fn join_source(
             partitions: settings.partitions.map(u32::from),
             homes: settings.homes.clone(),
             tenants: tenants(settings)?,
+            plan: None,
         },
     })
 }

@@ -17,7 +17,7 @@ use crate::base::tls::host_of;
 use crate::cli::exit::CommandError;
 use crate::cli::settings::Settings;
 use crate::cli::settings::resolve::resolve;
-use crate::node::settings::NodeSettings;
+use crate::node::settings::{ClusterSource, NodeSettings};
 
 const TLS_FILES: [&str; 3] = [CA, KEY, CERTIFICATE];
 /// The files that are written once. The settings come last: they mark the node as installed, and let its unit start.
@@ -85,7 +85,11 @@ impl Machine {
         }
         let node = self.resolve_with(read_toml(&folder.join(SETTINGS))?, folder, &names)?;
         check_machine(&node)?;
-        let report = format!("{}Start it: systemctl enable --now holdfast\n", summary("Installed", &node));
+        let mut report = format!("{}Start it: systemctl enable --now holdfast\n", summary("Installed", &node));
+        if !matches!(node.cluster_source, ClusterSource::Join(_)) {
+            let init = format!("holdfast init --data-dir {}", node.data_dir.display());
+            report.push_str(&format!("If the cluster is new, create it once, on one of its machines: {init}\n"));
+        }
         Ok(Installation { files: read_all(folder, &names)?, report })
     }
 

@@ -16,6 +16,8 @@ use crate::storage::codec::{self, keys, pb};
 /// The database's directory inside the data directory.
 pub(super) const DATABASE: &str = "db";
 const FILE: &str = "identity";
+/// The file that permits a node to create its cluster. Only its existence counts.
+const PERMISSION: &str = "create-cluster";
 /// Format of the file once a single-region cluster can be expanded. The content is that of the first format, but an
 /// older version would not replicate changes to other regions, so it must not open the directory.
 const FORMAT_EXPANDABLE: u8 = 2;
@@ -121,6 +123,33 @@ fn update(path: &Path, change: impl FnOnce(pb::Identity) -> pb::Identity) -> Res
     write(path, &change(read_identity(path)?.ok_or_else(missing)?))
 }
 
+/// Whether a node has begun to use the directory. If that cannot be told, the start reports why.
+pub(crate) fn has_store(path: &Path) -> bool {
+    [FILE, DATABASE].iter().any(|name| path.join(name).try_exists().unwrap_or(true))
+}
+
+/// Whether the node of this directory may create its cluster.
+pub(crate) fn may_create_cluster(path: &Path) -> bool {
+    path.join(PERMISSION).exists()
+}
+
+/// Permits the node of this directory to create its cluster. Creates the directory if it is missing.
+///
+/// # Errors
+/// If the disk fails.
+pub(crate) fn permit_creation(path: &Path) -> Result<(), StoreError> {
+    std::fs::create_dir_all(path).map_err(|error| disk_error(path, &error))?;
+    checked_file::write(path, PERMISSION, &[])
+}
+
+/// Removes the permission to create a cluster.
+///
+/// # Errors
+/// If the disk fails.
+pub(crate) fn end_creation(path: &Path) -> Result<(), StoreError> {
+    std::fs::remove_file(path.join(PERMISSION)).map_err(|error| disk_error(path, &error))
+}
+
 /// Refuses a folder that has files and is no data directory, such as the parent of one. Hidden files do not count.
 ///
 /// # Errors
@@ -129,7 +158,7 @@ pub(crate) fn require_no_foreign_files(path: &Path) -> Result<(), String> {
     // The start reports a folder that cannot be read.
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     let names = Vec::from_iter(entries.map(|entry| entry.file_name().to_string_lossy().into_owned()));
-    if names.iter().any(|name| name.starts_with(FILE) || name == DATABASE) {
+    if names.iter().any(|name| name.starts_with(FILE) || name.starts_with(PERMISSION) || name == DATABASE) {
         return Ok(());
     }
     match names.iter().filter(|name| !name.starts_with('.') && *name != "lost+found").min() {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { atEnd, eventually, type Json, temporaryFolder, WAIT_LIMIT_MS } from "./harness.js";
@@ -63,6 +63,8 @@ export class Node {
   /** Starts the process, or starts it again, and waits until it is ready. */
   async start(...flags: string[]): Promise<this> {
     const places = ["--listen", this.address, "--health-listen", this.health, "--data-dir", this.data];
+    const isFounder = this.args[0] === "server" && !this.args.includes("--join");
+    if (isFounder && !existsSync(join(this.data, "identity"))) await holdfast("init", "--data-dir", this.data);
     const child = spawn(storeBinary(), [...this.args, ...places, ...flags], { env: { ...process.env, ...this.env } });
     this.child = child;
     for (const stream of [child.stdout, child.stderr]) {

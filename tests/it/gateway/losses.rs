@@ -133,6 +133,28 @@ async fn a_node_on_a_snapshot_of_its_volume_repeats_no_effect() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_volume_is_missing_repeats_no_effect() -> anyhow::Result<()> {
+    let mut shop = Shop::open().await?;
+    shop.charge_all("executed").await?;
+    ensure!(!run(&shop.place, &format!("init --data-dir {}", shop.place.data().display())).await?.status.success());
+    shop.node.kill()?;
+    let volume = shop.place.root().join("volume");
+    std::fs::rename(shop.place.data(), &volume)?;
+    // Without tokens, which an empty store would not know.
+    shop.node = shop.start.clone().without("--auth").without_init().spawn()?;
+    shop.node.until_logged(&["holdfast init"]).await.or_else(|error| {
+        // What a node does that starts all the same.
+        if shop.node.output().contains("serving") { Ok(()) } else { Err(error) }
+    })?;
+    let answer = shop.gateway.charge("order-0", "{}").await?;
+    ensure!(shop.bank.effects() == KEYS + 1, "the order has run again");
+    ensure!(code(&answer) == "store-unavailable" && !shop.place.data().exists());
+
+    std::fs::rename(&volume, shop.place.data())?;
+    shop.charge_all("replayed").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_node_repeats_no_effect_and_serves_no_revoked_token() -> anyhow::Result<()> {
     let mut shop = Shop::open().await?;
     ctl(&shop.place, "backup --to backups").await?;

@@ -30,6 +30,7 @@
 //! * `tls`: TLS from clients and to upstreams
 //! * `upstream`: an upstream that counts its effects
 
+mod blocked_log;
 mod browsers;
 mod callers;
 mod changes;

@@ -139,6 +139,7 @@ async fn start_members(program: &Path, cluster: &Cluster, regions: &[&str], part
     }
     fs::write(cluster.dir().join("region.toml"), text)?;
     for node in &cluster.nodes {
+        init(program, node)?;
         spawn_command(cluster, node, cluster.member_command(node, program, &member_arguments(node))?)?;
     }
     ctl(program, cluster, &format!("http://{}", cluster.first_node().api), FINISH_UPGRADE).await.map(drop)
@@ -149,7 +150,14 @@ fn member_arguments(node: &Node) -> String {
 }
 
 fn spawn(program: &Path, cluster: &Cluster, node: &Node, arguments: &str) -> Result<()> {
+    init(program, node)?;
     spawn_command(cluster, node, program::command(program, arguments))
+}
+
+/// The command may fail: a release before 0.10.0 lacks it, and needs none.
+fn init(program: &Path, node: &Node) -> Result<()> {
+    program::command(program, "init --data-dir").arg(&node.data_dir).output()?;
+    Ok(())
 }
 
 fn spawn_command(cluster: &Cluster, node: &Node, mut command: Command) -> Result<()> {

@@ -260,7 +260,7 @@ table! {
         HAZARDS = Counter, "holdfast_hazards_total" ["kind"]
             "Findings that could otherwise have led to a silent duplicate. outdated_node counts the messages of other nodes that were started on a data directory that they must not run on. broken_invariant counts the commands that failed and the groups that stopped because of a state that the rules exclude. contradicted_verdict counts the keys whose service has reported another outcome than an operator had recorded.";
         CLOCK_HELD = Gauge, "holdfast_clock_held" ["partition"]
-            "1 while the clock is over an hour ahead of log time and no operator has accepted it: nothing expires.";
+            "1 while the clock is over an hour ahead of log time and no operator has accepted it: records expire late.";
         LOG_TIME = Gauge, "holdfast_log_time_seconds" ["partition"]
             "Log time, in seconds since the Unix epoch.";
         STORE_KEYS = Gauge, "holdfast_store_keys" ["partition"]
@@ -313,6 +313,8 @@ table! {
             "Always 1. The labels name the program's version and the git commit that it was built from.";
         SPANS = Counter, "holdfast_spans_total" ["outcome"]
             "Spans that the collector took (exported), or that were dropped because it was slow or failed. Shown if otlp_endpoint is set, also by a gateway.";
+        DROPPED_LOG_LINES = Counter, "holdfast_dropped_log_lines_total" []
+            "Log lines that were dropped because stderr did not take them. Also shown by a gateway.";
         PROCESS_CPU = Counter, "process_cpu_seconds_total" []
             "CPU time of all threads, in user and system mode.";
         PROCESS_RSS = Gauge, "process_resident_memory_bytes" []

@@ -12,6 +12,7 @@ const TICKS: f64 = 100.0;
 /// Writes the metrics of the process.
 pub(super) fn write(page: &mut Page) {
     page.metric(&catalog::BUILD_INFO).value(&[&env!("CARGO_PKG_VERSION"), &telemetry::commit()], 1);
+    page.single_sample(&catalog::DROPPED_LOG_LINES, telemetry::dropped_log_lines());
     let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
     let boot = fs::read_to_string("/proc/stat").ok().and_then(|text| boot_time(&text));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
