@@ -1,7 +1,7 @@
 //! Reads text files that people write (settings, routes, policies, plans), whichever editor saved them.
 //!
-//! Accepts UTF-8 with or without a byte-order mark, and UTF-16 with one. Other encodings are refused, not guessed: a
-//! misread name could protect the wrong endpoint.
+//! A file is UTF-8, unless its byte-order mark says UTF-16. Other encodings are refused, not guessed: a misread name could
+//! protect the wrong endpoint.
 
 pub mod lenient_toml;
 
@@ -60,53 +60,21 @@ pub fn read_text_from(source: impl Read, path: &Path, most: u64) -> Result<Strin
     if u64::try_from(read).unwrap_or(u64::MAX) > most {
         return Err(TextError::TooLarge { path: path.to_owned(), most });
     }
-    decode(bytes).map_err(|(line, why)| TextError::Encoding { path: path.to_owned(), line, why })
+    decode(&bytes).map_err(|(line, why)| TextError::Encoding { path: path.to_owned(), line, why })
 }
 
 /// Decodes the bytes of a file and removes the byte-order mark. An error has the first line that cannot be decoded,
 /// from 1, and the reason.
-fn decode(bytes: Vec<u8>) -> Result<String, (usize, String)> {
-    match bytes.as_slice() {
-        [0xff, 0xfe, rest @ ..] => return decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return decode_utf16(rest, u16::from_be_bytes),
-        _ => {}
-    }
-    let line = |before: &[u8]| before.iter().filter(|byte| **byte == b'\n').count() + 1;
-    // In UTF-16, every other byte of ASCII text is 0. Text in UTF-8 has no such byte.
-    if let Some(at) = bytes.iter().position(|byte| *byte == 0) {
-        let why = "has a zero byte, as in UTF-16 without a byte-order mark: save it as UTF-8";
-        return Err((line(bytes.get(..at).unwrap_or_default()), why.to_owned()));
-    }
-    let mut text = String::from_utf8(bytes).map_err(|error| {
-        let (before, after) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
-        let byte = after.first().copied().unwrap_or_default();
-        let why = format!(
-            "is not UTF-8 (byte {byte:#04x}): it was saved in another encoding, such as Windows-1252: save it as UTF-8"
-        );
-        (line(before), why)
-    })?;
-    if text.starts_with('\u{feff}') {
-        text.remove(0);
+fn decode(bytes: &[u8]) -> Result<String, (usize, String)> {
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    // UTF-16 without a byte-order mark is valid UTF-8, with a zero after each letter.
+    let is_wrong = |character| character == '\0' || (has_errors && character == char::REPLACEMENT_CHARACTER);
+    if let Some((before, _)) = text.split_once(is_wrong) {
+        let why = "is not UTF-8: it is damaged, or has another encoding such as Windows-1252: save it as UTF-8";
+        return Err((before.matches('\n').count() + 1, why.to_owned()));
     }
     // Classic Mac OS line ends, which some spreadsheet programs still write.
-    Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, (usize, String)> {
-    let (pairs, odd) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(bytes.len());
-    for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        match character {
-            Ok(character) => text.push(character),
-            Err(_) => return Err(invalid_utf16(&text)),
-        }
-    }
-    if odd.is_empty() { Ok(text) } else { Err(invalid_utf16(&text)) }
-}
-
-fn invalid_utf16(before: &str) -> (usize, String) {
-    let why = "is marked as UTF-16 and has an incomplete character: save it again, preferably as UTF-8";
-    (before.matches('\n').count() + 1, why.to_owned())
+    Ok(if text.contains('\n') { text.into_owned() } else { text.replace('\r', "\n") })
 }
 
 #[cfg(test)]
@@ -130,28 +98,24 @@ mod tests {
 
     #[test]
     fn an_error_has_the_line_and_the_encoding() {
-        let cases: [(&[u8], usize, &str); 6] = [
-            (
-                b"a = 1\r\nowner = \"B\xfcro\"\r\n",
-                2,
-                "byte 0xfc): it was saved in another encoding, such as Windows-1252",
-            ),
-            (b"\xe4", 1, "save it as UTF-8"),
-            (b"a\0 \0=\0\n\0", 1, "as in UTF-16 without a byte-order mark"),
-            (b"\xff\xfea\0\n\0b", 2, "an incomplete character"),
-            (b"\xff\xfe\0\xd8a\0", 1, "an incomplete character"),
-            (b"\xfe\xff\0\n\xdc\0", 2, "an incomplete character"),
+        let cases: [(&[u8], usize); 6] = [
+            (b"a = 1\r\nowner = \"B\xfcro\"\r\n", 2),
+            (b"\xe4", 1),
+            (b"a\0 \0=\0\n\0", 1),
+            (b"\xff\xfea\0\n\0b", 2),
+            (b"\xff\xfe\0\xd8a\0", 1),
+            (b"\xfe\xff\0\n\xdc\0", 2),
         ];
-        for (bytes, line, expected) in cases {
-            let (found, why) = decode(bytes.to_vec()).expect_err("an undecodable file");
-            assert!(found == line && why.contains(expected), "{bytes:?}: {found}: {why}");
+        for (bytes, line) in cases {
+            let (found, why) = decode(bytes).expect_err("an undecodable file");
+            assert!(found == line && why.contains("save it as UTF-8"), "{bytes:?}: {found}: {why}");
         }
     }
 
     #[test]
     fn line_ends_of_any_system_are_accepted() {
         for (saved, expected) in [("a\r\nb\r\n", "a\r\nb\r\n"), ("a\rb\r", "a\nb\n"), ("a\n", "a\n")] {
-            assert_eq!(decode(saved.as_bytes().to_vec()).as_deref(), Ok(expected));
+            assert_eq!(decode(saved.as_bytes()).as_deref(), Ok(expected));
         }
     }
 
@@ -177,7 +141,7 @@ mod tests {
         #[test]
         fn a_text_is_the_same_in_every_encoding(text in "[^\\x00\\r\\u{feff}]{0,40}") {
             for bytes in encodings_of(&text) {
-                prop_assert_eq!(decode(bytes), Ok(text.clone()));
+                prop_assert_eq!(decode(&bytes), Ok(text.clone()));
             }
         }
     }

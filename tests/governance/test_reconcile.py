@@ -121,9 +121,8 @@ def test_files_work_as_people_save_them(shop: Shop) -> None:
         plain.encode("utf-8-sig"),
         plain.replace("\n", "\r").replace(",", "|").encode(),
         plain.replace(",", "\t").encode("utf-16"),
-        plain.encode("utf-16-be"),
         ("sep=:\n" + plain.replace(",", ":")).encode(),
-        (titled + "Total;1;;;\r\nPrinted by the bank\r\n").encode("cp1252"),
+        (titled + "Total;1;;;\r\nPrinted by the bank\r\n").encode(),
         b'{"key": "a-1", "effect": "ch_1", "response_status": 201, "response_body": "Zo\\u00eb"}\n\n',
         json.dumps([effect], indent=2, ensure_ascii=False).encode("utf-16"),
         json.dumps([{**effect, "note": "x" * 200_000}] * 3).encode(),
@@ -132,6 +131,8 @@ def test_files_work_as_people_save_them(shop: Shop) -> None:
         assert shop.reconcile("--keep", "*") == {("a-1", "unrecorded", "complete")}, saved
         assert ",ch_1,201,Zoë," in shop.plan.read_text(encoding="utf-8"), saved
 
+    shop.effects.write_bytes("Auszug für Zoë\nkey;effect;Empfänger\na-1;ch_1;Müller\n".encode("cp1252"))
+    assert shop.reconcile("--keep", "*") == {("a-1", "unrecorded", "complete")}
     shop.effects.write_text("Reference,Charge ID\na-1,ch_1\n")
     assert len(shop.reconcile("--key-column", "reference", "--effect-column", "Charge ID")) == 1
 
@@ -139,6 +140,9 @@ def test_files_work_as_people_save_them(shop: Shop) -> None:
 def test_a_bad_line_is_named_and_nothing_is_written_or_applied(shop: Shop, node: Node) -> None:
     for saved, message in [
         (b"title\r\nkey,effect\r\na,1\r\n1.23E+15,2\r\n", "bank.csv, line 4: a spreadsheet has changed `key`"),
+        (b"key,effect,response_status,response_body\na,1,200,Zo\xeb\n", "line 2: `response_body` is"),
+        (b"Schl\xfcssel,effect\n", "line 1 is not UTF-8"),
+        ("key,effect\n".encode("utf-16-be"), "UTF-16 without a byte-order mark"),
         (b"PK\x03\x04\x14\x00\x00\x00", "save it as CSV"),
         (b"key,effect\n" + b"x" * 300_000, "line 2: it has over 262144 bytes"),
         (b"", "header with the columns `key` and `effect`"),
@@ -178,6 +182,8 @@ def test_keys_survive_a_plan_that_a_spreadsheet_saved_again(shop: Shop) -> None:
     edited = [[*row[:6], "202", "später", row[8]] if row[0] == "complete" else row for row in rows]
     with shop.plan.open("w", encoding="cp1252", newline="") as file:
         csv.writer(file, delimiter=";").writerows(row + [""] * (9 - len(row)) for row in edited)
+    assert "not UTF-8" in shop.node.run("reconcile", "--apply", shop.plan, *SIGNED, check=False).stderr
+    shop.plan.write_bytes(shop.plan.read_bytes().decode("cp1252").encode())
     assert shop.apply()[0] == {"changed": len(keys)}
     assert {base64.b64decode(shop.replay(key)["body_base64"]).decode() for key in keys} == {"später"}
 

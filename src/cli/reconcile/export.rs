@@ -25,7 +25,11 @@ impl Export<'_> {
     pub(super) fn read(self, facts: &mut Sorter<Fact>) -> Result<(FileFacts, Review), CommandError> {
         let Self { path, mut parser, confirmed_keys } = self;
         let (mut bad_lines, mut unseen) = (BadLines::default(), confirmed_keys.to_vec());
+        let mut undecoded = None;
         lines::read(path, |number, line| {
+            if !parser.has_format() && line.contains(char::REPLACEMENT_CHARACTER) {
+                undecoded = Some(number);
+            }
             match parser.push(number, line) {
                 Ok(None) => {}
                 Ok(Some(effect)) => {
@@ -45,7 +49,9 @@ impl Export<'_> {
         let unseen = unseen.iter().map(|key| format!("no effect has the key {key:?}: check --confirm-key"));
         let problems: Vec<String> = bad_lines.messages().chain(review.problems.iter().cloned()).chain(unseen).collect();
         let Some((last, others)) = problems.split_last() else { return Ok((file, review)) };
-        for problem in others {
+        // The name of a column may be in that line, and then seems to be missing.
+        let undecoded = undecoded.map(|number| format!("line {number} is not UTF-8: save the file as UTF-8"));
+        for problem in undecoded.iter().chain(others) {
             output::emit_stderr(&format!("holdfast: {}, {problem}", path.display()));
         }
         Err(CommandError::usage(anyhow!("{}, {last}", path.display())))

@@ -1,14 +1,14 @@
 //! Reads the lines of a large text file, however it was saved.
 //!
-//! Unlike in settings, a line that is not UTF-8 is read as Windows-1252: keys are ASCII, so none can be misread.
+//! It is UTF-8, unless its byte-order mark says UTF-16. Other bytes become U+FFFD, which is an error only in a cell that is
+//! used. So an export in Windows-1252 can have names with umlauts in its other columns.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
-use encoding_rs::{UTF_16BE, UTF_16LE, WINDOWS_1252};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs_io::DecodeReaderBytes;
 
 use super::json_array::{JsonArray, is_array};
 use crate::base::limits;
@@ -37,10 +37,7 @@ pub(super) fn read(
         .with_context(unreadable)
         .map_err(CommandError::usage)?;
     let (mut reader, mut bytes) = (beginning.as_slice().chain(reader), Vec::new());
-    let mut decode = |number, bytes: &[u8]| match std::str::from_utf8(bytes) {
-        Ok(text) => each(number, text),
-        Err(_) => each(number, &WINDOWS_1252.decode_without_bom_handling(bytes).0),
-    };
+    let mut decode = |number, bytes: &[u8]| each(number, &String::from_utf8_lossy(bytes));
     if is_array(&beginning) {
         let (mut array, mut number) = (JsonArray::default(), 1);
         for byte in BufReader::new(reader).bytes().map(Some).chain([None]) {
@@ -64,7 +61,7 @@ pub(super) fn read(
             break;
         }
         if bytes.contains(&0) {
-            return bad("it has a zero byte, as workbooks and archives do: save it as CSV".to_owned());
+            return bad("it has a zero byte, as workbooks, archives and UTF-16 without a byte-order mark do: save it as CSV in UTF-8".to_owned());
         }
         if bytes.len() > limits::MAX_RECONCILED_ROW_BYTES {
             return bad(format!("it has over {} bytes: write one row a line", limits::MAX_RECONCILED_ROW_BYTES));
@@ -79,19 +76,9 @@ pub(super) fn refuse(path: &Path, bad: &BadLine) -> CommandError {
     CommandError::usage(anyhow!("{}, {bad}", path.display()))
 }
 
-/// Opens a file, and converts UTF-16 to UTF-8. Other bytes pass unchanged.
+/// Opens a file, and converts it to UTF-8 if it has a byte-order mark.
 fn open(path: &Path) -> io::Result<impl BufRead + use<>> {
-    let (mut file, mut first) = (File::open(path)?, Vec::new());
-    file.by_ref().take(2).read_to_end(&mut first)?;
-    let unmarked = match first.as_slice() {
-        [_, 0] => Some(UTF_16LE),
-        [0, _] => Some(UTF_16BE),
-        _ => None,
-    };
-    let bytes = io::Cursor::new(first).chain(file);
-    Ok(BufReader::new(
-        DecodeReaderBytesBuilder::new().encoding(unmarked).utf8_passthru(true).strip_bom(true).build(bytes),
-    ))
+    Ok(BufReader::new(DecodeReaderBytes::new(File::open(path)?)))
 }
 
 /// Reads up to and including LF, CRLF or CR, or until the line is too long.

@@ -53,6 +53,16 @@ impl<'a> Cells<'a> {
     }
 
     fn find(&self, name: &str, read: impl Fn(&str) -> Result<String, String>) -> Result<Option<Cow<'a, str>>, String> {
+        let text = self.find_unchecked(name, read)?;
+        text.iter().try_for_each(|text| require_decoded(name, text))?;
+        Ok(text)
+    }
+
+    fn find_unchecked(
+        &self,
+        name: &str,
+        read: impl Fn(&str) -> Result<String, String>,
+    ) -> Result<Option<Cow<'a, str>>, String> {
         let json = match *self {
             Self::Json(object) => object.at(name)?,
             Self::Csv { names, row } => {
@@ -104,6 +114,14 @@ impl<'de> Visitor<'de> for Members {
             self.0.push((rows::column_name(&name), value));
         }
         Ok(self)
+    }
+}
+
+/// Refuses a cell in which bytes of the file could not be decoded.
+pub(super) fn require_decoded(column: &str, text: &str) -> Result<(), String> {
+    match text.contains(char::REPLACEMENT_CHARACTER) {
+        true => Err(format!("`{column}` is {}, which is not UTF-8: save the file as UTF-8", excerpt(text))),
+        false => Ok(()),
     }
 }
 

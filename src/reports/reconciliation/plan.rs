@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::cells::require_decoded;
 use super::decide::Coverage;
 use super::effects::{RESPONSE_BODY, RESPONSE_STATUS, Response, excerpt};
 use super::record::Grant;
@@ -177,6 +178,7 @@ impl Line {
         if !is_empty && parsed.is_none() {
             return Err(format!("{} is no grant: keep that column as it was", excerpt(grant)));
         }
+        require_decoded(RESPONSE_BODY, body)?;
         let first = effects.split(EFFECT_SEPARATOR).next().filter(|id| !id.is_empty() && action == Action::Complete);
         let response = Response::parse(status, body)?.or_else(|| Some(Response::Lost { effect: first?.to_owned() }));
         if action == Action::Complete && response.is_none() {
