@@ -44,7 +44,7 @@ await node.ctl("token", "bind", "ada", "--issuer", "company", "--group", EMAIL, 
 async function configure(fields: Json, env: Record<string, string> = {}): Promise<void> {
   await node.stop("SIGTERM");
   issuersFile(fields);
-  node.env = { https_proxy: "", HTTPS_PROXY: "", no_proxy: "", NO_PROXY: "", ...env };
+  node.env = { https_proxy: "", HTTPS_PROXY: "", no_proxy: "", NO_PROXY: "", ALL_PROXY: "", ...env };
   node.log = "";
   await node.start();
 }

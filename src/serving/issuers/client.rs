@@ -11,13 +11,13 @@ use http::{Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
-use super::proxy::Proxy;
 use super::settings::{parse_url, read_secret};
 use crate::base::{limits, platform};
 
@@ -91,14 +91,13 @@ async fn connect(tls: &TlsConnector, uri: &Uri) -> Result<Box<dyn Socket>, Strin
     if uri.scheme_str() != Some("https") {
         return Ok(Box::new(connect_directly(uri, TIMEOUT).await?));
     }
-    let proxy_error = match Proxy::for_host(uri.host().unwrap_or_default()) {
-        Ok(None) => return handshake(tls, uri, connect_directly(uri, TIMEOUT).await?).await,
-        Ok(Some(proxy)) => match tokio::time::timeout(ROUTE_TIMEOUT, connect_through(&proxy, tls, uri)).await {
-            Ok(Ok(socket)) => return Ok(socket),
-            Ok(Err(why)) => format!("through the proxy {}: {why}", proxy.address),
-            Err(_) => format!("the proxy {} does not connect in {} s", proxy.address, ROUTE_TIMEOUT.as_secs()),
-        },
-        Err(why) => why,
+    let Some(proxy) = Matcher::from_env().intercept(uri) else {
+        return handshake(tls, uri, connect_directly(uri, TIMEOUT).await?).await;
+    };
+    let proxy_error = match tokio::time::timeout(ROUTE_TIMEOUT, connect_through(&proxy, tls, uri)).await {
+        Ok(Ok(socket)) => return Ok(socket),
+        Ok(Err(why)) => format!("through the proxy {}: {why}", proxy.uri()),
+        Err(_) => format!("the proxy {} does not connect in {} s", proxy.uri(), ROUTE_TIMEOUT.as_secs()),
     };
     let with_both = |why: String| format!("{proxy_error}; without the proxy: {why}");
     let stream = connect_directly(uri, ROUTE_TIMEOUT).await.map_err(with_both)?;
@@ -109,9 +108,13 @@ async fn connect_directly(uri: &Uri, timeout: Duration) -> Result<TcpStream, Str
     tcp_connector(timeout).oneshot(uri.clone()).await.map(TokioIo::into_inner).map_err(|error| describe(&error))
 }
 
-async fn connect_through(proxy: &Proxy, tls: &TlsConnector, uri: &Uri) -> Result<Box<dyn Socket>, String> {
-    let mut tunnel = Tunnel::new(proxy.address.clone(), tcp_connector(ROUTE_TIMEOUT));
-    if let Some(authorization) = &proxy.authorization {
+async fn connect_through(proxy: &Intercept, tls: &TlsConnector, uri: &Uri) -> Result<Box<dyn Socket>, String> {
+    // The tunnel has no TLS of its own, and would send the password of an `https://` proxy in plaintext.
+    if proxy.uri().scheme_str() != Some("http") {
+        return Err("only http://[USER:PASSWORD@]HOST:PORT is supported".to_owned());
+    }
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector(ROUTE_TIMEOUT));
+    if let Some(authorization) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(authorization.clone());
     }
     let stream = tunnel.oneshot(uri.clone()).await.map_err(|error| describe(&error))?;

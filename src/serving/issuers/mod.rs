@@ -12,7 +12,6 @@ mod client;
 mod code_flow;
 mod issuer;
 mod jwt;
-mod proxy;
 mod settings;
 
 use std::collections::BTreeMap;
