@@ -166,7 +166,7 @@ async fn a_list_that_finds_nothing_returns_a_cursor_after_ten_thousand_records()
 /// The states of a tenant's keys, from a scan of each partition.
 pub(crate) async fn scanned(address: SocketAddr, tenant: &str) -> anyhow::Result<BTreeMap<String, api::KeyState>> {
     let (mut admin, mut keys) = (AdminClient::new(client::channel(address)?), BTreeMap::new());
-    for partition in 0..admin.status(api::StatusRequest {}).await?.into_inner().partitions {
+    for partition in 0..admin.status(api::StatusRequest::default()).await?.into_inner().partitions {
         let request = api::ScanKeysRequest { tenant: tenant.to_owned(), endpoint: String::new(), partition };
         let mut pages = admin.scan_keys(request).await?.into_inner();
         loop {

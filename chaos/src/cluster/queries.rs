@@ -99,7 +99,7 @@ impl Cluster {
     /// The Raft groups of a node.
     pub async fn groups(&self, node: u64) -> anyhow::Result<Vec<api::GroupStatus>> {
         let mut admin = client::admin(self.addresses(node)?.api)?;
-        let answer = timeout(QUERY_TIMEOUT, admin.status(api::StatusRequest {})).await;
+        let answer = timeout(QUERY_TIMEOUT, admin.status(api::StatusRequest::default())).await;
         Ok(answer.with_context(|| format!("node {node} does not respond"))??.into_inner().groups)
     }
 

@@ -143,7 +143,7 @@ impl<'a> MergedEntries<'a> {
     /// Starts in each partition after the sequence that was exported last.
     pub(in crate::cli) async fn start(node: &'a NodeConnection, after: &LastSequences) -> Result<Self, CommandError> {
         let v1::StatusResponse { region, partitions, .. } =
-            node.response(node.admin().status(v1::StatusRequest {}).await)?;
+            node.response(node.admin().status(v1::StatusRequest::default()).await)?;
         let mut merge = Self { node, region: (region, partitions), partitions: Vec::new(), missing: Vec::new() };
         for partition in 0..=partitions {
             let last = after.get(&(merge.region_of(partition).to_owned(), partition)).copied().unwrap_or_default();

@@ -58,7 +58,7 @@ type Ended<'a> = (&'a v1::HomeStatus, &'a v1::EndedEpoch);
 pub(super) async fn show(node: &NodeConnection, output: Output, flags: Doubt) -> Result<Exit, CommandError> {
     let homes = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
     let mut list = DoubtList::read(node).await?;
-    let status = node.response(node.admin().status(v1::StatusRequest {}).await)?;
+    let status = node.response(node.admin().status(v1::StatusRequest::default()).await)?;
     let pending = pending_failovers(&homes, &status);
     let is_unknown = !pending.is_empty() && list.keys.is_empty();
     list.gaps.extend(pending);

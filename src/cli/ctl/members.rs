@@ -91,7 +91,7 @@ async fn remaining_node(node: &NodeConnection, removed: u64) -> Option<NodeConne
 }
 
 async fn status(node: &NodeConnection) -> Option<v1::StatusResponse> {
-    let answer = tokio::time::timeout(RESPONSE_TIMEOUT, node.admin().status(v1::StatusRequest {})).await;
+    let answer = tokio::time::timeout(RESPONSE_TIMEOUT, node.admin().status(v1::StatusRequest::default())).await;
     Some(answer.ok()?.ok()?.into_inner())
 }
 

@@ -20,7 +20,6 @@ use crate::rules::policy::document::Document;
 use crate::rules::policy::lint::{self, Level};
 use crate::rules::policy::set::{PolicyMatch, PolicySet};
 use crate::rules::policy::{diff, schema};
-use crate::serving::api::{POLICY_HEADER, POLICY_REQUESTS_HEADER};
 
 use fetched_policies::FetchedPolicies;
 use format::ExplainQuery;
@@ -173,11 +172,8 @@ fn lint(output: Output, files: &[PathBuf]) -> Result<Exit, CommandError> {
 
 /// Asks the node whether requests get a policy. `None` if it does not say: a role may read policies, and not the status.
 async fn requests_of(node: &NodeConnection, policy: Option<&PolicyName>) -> Option<Vec<String>> {
-    let mut request = tonic::Request::new(v1::StatusRequest {});
-    request.metadata_mut().insert(POLICY_HEADER, policy?.as_str().parse().ok()?);
-    let response = node.admin().status(request).await.ok()?;
-    let sentences = response.metadata().get_all_bin(POLICY_REQUESTS_HEADER);
-    sentences.iter().map(|sentence| String::from_utf8(sentence.to_bytes().ok()?.into()).ok()).collect()
+    let request = v1::StatusRequest { policy: policy?.to_string() };
+    Some(node.admin().status(request).await.ok()?.into_inner().policy_requests)
 }
 
 fn print_explanation(

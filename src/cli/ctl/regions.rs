@@ -136,7 +136,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, regions: Regions)
     let (text, document) = match regions.change {
         None => {
             let response = node.response(admin.regions(v1::RegionsRequest {}).await)?;
-            let status = node.response(admin.status(v1::StatusRequest {}).await)?;
+            let status = node.response(admin.status(v1::StatusRequest::default()).await)?;
             (text(&response, &status), document(&response, &status))
         }
         Some(RegionCommand::Add { named: RegionArgs { region, signed }, nodes, witness }) => {

@@ -8,7 +8,6 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::serving::api::{CAPPED_POLICIES_HEADER, MAX_ABSENCE_HEADER, MAX_BODY_HEADER, UNUSED_POLICIES_HEADER};
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";
@@ -23,15 +22,15 @@ pub(super) struct Status {
 
 /// Prints the status of the node. Exits with 1 unless it judges itself as well.
 pub(super) async fn run(node: &NodeConnection, output: Output, flags: Status) -> Result<Exit, CommandError> {
-    let response = node.admin().status(v1::StatusRequest {}).await;
-    let header = |name: &str| response.as_ref().ok()?.metadata().get(name)?.to_str().ok();
-    let max_absence_s = header(MAX_ABSENCE_HEADER).and_then(|seconds| seconds.parse().ok());
-    let mut notes = header(UNUSED_POLICIES_HEADER).map(unused_policies_note).unwrap_or_default();
-    if let Some((policies, limit)) = header(CAPPED_POLICIES_HEADER).zip(header(MAX_BODY_HEADER)) {
-        notes += &format!("\nnote: {}\n", capped_policies_text(policies, limit));
+    let status = node.response(node.admin().status(v1::StatusRequest::default()).await)?;
+    let mut text = text(&status);
+    if !status.unused_policies.is_empty() {
+        text += &unused_policies_note(&humanize::first_of(&status.unused_policies));
     }
-    let status = node.response(response)?;
-    output.print(&(text(&status, max_absence_s) + &notes), &document(&status, max_absence_s))?;
+    if let Some(limit) = status.max_envelope_body_bytes.filter(|_| !status.capped_policies.is_empty()) {
+        text += &format!("\nnote: {}\n", capped_policies_text(&humanize::first_of(&status.capped_policies), limit));
+    }
+    output.print(&text, &document(&status))?;
     let is_urgent = status.health.iter().flat_map(|health| &health.findings).any(|finding| finding.urgent);
     Ok(if is_healthy(&status) && !(flags.fail_if_urgent && is_urgent) { Exit::Ok } else { Exit::Failed })
 }
@@ -44,9 +43,9 @@ fn is_healthy(status: &v1::StatusResponse) -> bool {
     status.refusing.is_empty() && status.groups.iter().all(|group| group.state == SERVING && !group.clock_held)
 }
 
-fn text(status: &v1::StatusResponse, max_absence_s: Option<u64>) -> String {
+fn text(status: &v1::StatusResponse) -> String {
     let mut summary = health::summary(status);
-    if let Some(absence) = max_absence_s.map(|seconds| humanize::duration(seconds.saturating_mul(1_000))) {
+    if let Some(absence) = status.max_absence_s.map(|seconds| humanize::duration(seconds.saturating_mul(1_000))) {
         summary += &format!("absence      at this load, a member that returns within {absence} needs no snapshot\n");
     }
     let mut text = format!(
@@ -111,7 +110,7 @@ fn unused_policies_note(names: &str) -> String {
 }
 
 /// Says that the limit of a node wins over that of these policies.
-pub(super) fn capped_policies_text(names: &str, limit: &str) -> String {
+pub(super) fn capped_policies_text(names: &str, limit: u64) -> String {
     format!(
         "This node stores bodies of up to {limit} bytes, but response.max_body_bytes allows more in these policies: {names}\n  \
          The retries of a larger response get replay-unavailable. Raise the setting max_envelope_body_bytes on every node"
@@ -123,7 +122,7 @@ fn leader(group: &v1::GroupStatus) -> Option<u64> {
     (group.leader_node_id > 0).then_some(group.leader_node_id)
 }
 
-fn document(status: &v1::StatusResponse, max_absence_s: Option<u64>) -> serde_json::Value {
+fn document(status: &v1::StatusResponse) -> serde_json::Value {
     let groups: Vec<_> = status.groups.iter().map(group_document).collect();
     json!({
         "version": status.version,
@@ -134,7 +133,7 @@ fn document(status: &v1::StatusResponse, max_absence_s: Option<u64>) -> serde_js
         "partitions": status.partitions,
         "free_disk_bytes": status.free_disk_bytes,
         "refusing": (!status.refusing.is_empty()).then_some(&status.refusing),
-        "max_absence_s": max_absence_s,
+        "max_absence_s": status.max_absence_s,
         "well": is_healthy(status),
         "health": health::document(status),
         "groups": groups,
@@ -173,7 +172,7 @@ mod tests {
         assert!(is_healthy(&status()));
         let mut refusing = status();
         refusing.refusing = "the disk is nearly full".to_owned();
-        assert!(!is_healthy(&refusing) && text(&refusing, None).contains("the disk is nearly full"));
+        assert!(!is_healthy(&refusing) && text(&refusing).contains("the disk is nearly full"));
         let mut stopped = status();
         let reason = "restore the file".to_owned();
         stopped.groups.push(v1::GroupStatus {
@@ -182,14 +181,14 @@ mod tests {
             reason,
             ..Default::default()
         });
-        assert!(!is_healthy(&stopped) && text(&stopped, None).contains("partition 1: restore the file"));
+        assert!(!is_healthy(&stopped) && text(&stopped).contains("partition 1: restore the file"));
         let mut held = status();
         held.groups.iter_mut().for_each(|group| group.clock_held = true);
-        assert!(!is_healthy(&held) && text(&held, None).contains("ctl clock accept"));
-        assert_eq!(document(&held, None)["groups"][0]["applied_index"], 7);
+        assert!(!is_healthy(&held) && text(&held).contains("ctl clock accept"));
+        assert_eq!(document(&held)["groups"][0]["applied_index"], 7);
         let mut led = status();
         led.groups.iter_mut().for_each(|group| (group.role, group.leader_node_id) = ("follower".to_owned(), 2));
-        assert_eq!(document(&led, None)["groups"][0]["leader"], 2);
-        assert!(text(&led, None).contains("follower"));
+        assert_eq!(document(&led)["groups"][0]["leader"], 2);
+        assert!(text(&led).contains("follower"));
     }
 }

@@ -101,7 +101,7 @@ impl Deployment {
         let mut regions = Vec::new();
         for address in addresses {
             let node = NodeConnection::open(address, &credentials, RESPONSE_TIMEOUT).await?;
-            let status = node.response(node.admin().status(v1::StatusRequest {}).await)?;
+            let status = node.response(node.admin().status(v1::StatusRequest::default()).await)?;
             clusters.insert(status.cluster_id);
             regions.push(status.region);
             nodes.push(node);

@@ -51,7 +51,7 @@ impl Store {
         endpoint: &EndpointName,
     ) -> Result<Self, CommandError> {
         let v1::StatusResponse { cluster_id: cluster, partitions, .. } =
-            node.response(node.admin().status(v1::StatusRequest {}).await)?;
+            node.response(node.admin().status(v1::StatusRequest::default()).await)?;
         let homes = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
         let listed = if homes.is_empty() { DoubtList::default() } else { DoubtList::read(&node).await? };
         let own =

@@ -29,7 +29,7 @@ use crate::rules::cluster_config::audit::AuditAction;
 #[tonic::async_trait]
 impl Admin for Services {
     async fn status(&self, request: Request<v1::StatusRequest>) -> GrpcResult<v1::StatusResponse> {
-        Ok(status::respond(self.router.region(), self.max_envelope_body_bytes as u64, request.metadata()))
+        Ok(Response::new(status::respond(self.router.region(), self.max_envelope_body_bytes as u64, request.get_ref())))
     }
 
     async fn rotate_cluster_key(

@@ -24,6 +24,7 @@ pub(super) fn status(status: Status) -> v1::StatusResponse {
         refusing: status.refusing.unwrap_or_default(),
         commit: telemetry::commit().to_owned(),
         health: Some(super::health::encode(status.health)),
+        ..v1::StatusResponse::default()
     }
 }
 

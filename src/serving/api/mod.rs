@@ -49,8 +49,6 @@ mod upgrade;
 #[doc(hidden)]
 pub use self::http::fuzz::refusals;
 pub use self::peer_service::serve as serve_peers;
-pub(crate) use self::status::{CAPPED_POLICIES_HEADER, MAX_BODY_HEADER};
-pub use self::status::{MAX_ABSENCE_HEADER, POLICY_HEADER, POLICY_REQUESTS_HEADER, UNUSED_POLICIES_HEADER};
 
 use std::fmt;
 use std::str::FromStr;

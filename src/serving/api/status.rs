@@ -1,10 +1,6 @@
-//! The status of a node, with what it has beyond the fields of `StatusResponse`.
-//!
-//! That is sent as metadata, because a new field would break Rust programs that build this message.
+//! The status of a node, with what it knows of held keys and of the use of policies.
 
 use holdfast_client::proto::v1;
-use tonic::Response;
-use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::encode;
 use crate::base::humanize;
@@ -13,19 +9,6 @@ use crate::region::Region;
 use crate::region::admin::status::Status;
 use crate::reports::health::{Finding, PoliciesInForce, kinds};
 use crate::rules::reservation::held;
-
-/// In a response: for how many seconds a member may be away.
-pub const MAX_ABSENCE_HEADER: &str = "holdfast-max-absence-s";
-/// In a response: the first of the policies that hold keys and have protected no request, as a text.
-pub const UNUSED_POLICIES_HEADER: &str = "holdfast-unused-policies";
-/// In a response: the node's setting `max_envelope_body_bytes`.
-pub(crate) const MAX_BODY_HEADER: &str = "holdfast-max-envelope-body-bytes";
-/// In a response: the first of the policies that allow larger bodies than that, as a text.
-pub(crate) const CAPPED_POLICIES_HEADER: &str = "holdfast-capped-policies";
-/// In a request: the name of a policy.
-pub const POLICY_HEADER: &str = "holdfast-policy";
-/// In its response, repeated: sentences on whether requests get that policy.
-pub const POLICY_REQUESTS_HEADER: &str = "holdfast-policy-requests-bin";
 
 /// The status, with a finding if keys wait for an operator. The node is well all the same.
 pub(super) fn with_held_keys(region: &Region) -> Status {
@@ -40,35 +23,22 @@ pub(super) fn with_held_keys(region: &Region) -> Status {
     status
 }
 
-/// The response to a gRPC call with this metadata.
-pub(super) fn respond(region: &Region, max_body_bytes: u64, asked: &MetadataMap) -> Response<v1::StatusResponse> {
+/// The response to a gRPC call.
+pub(super) fn respond(region: &Region, max_body_bytes: u64, request: &v1::StatusRequest) -> v1::StatusResponse {
     let status = with_held_keys(region);
-    let mut metadata = MetadataMap::new();
-    if let Some(absence) = region.health().max_absence() {
-        metadata.insert(MAX_ABSENCE_HEADER, absence.as_secs().into());
-    }
-    let endpoints =
-        status.health.policies.unused_endpoints_of_holds().map(|(policy, endpoint)| format!("{policy} at {endpoint}"));
-    let unused = Vec::from_iter(status.health.policies.unused_holds().map(ToString::to_string).chain(endpoints));
-    if !unused.is_empty()
-        && let Ok(names) = humanize::first_of(&unused).parse()
-    {
-        metadata.insert(UNUSED_POLICIES_HEADER, names);
-    }
-    metadata.insert(MAX_BODY_HEADER, max_body_bytes.into());
+    let policies = &status.health.policies;
+    let endpoints = policies.unused_endpoints_of_holds().map(|(policy, endpoint)| format!("{policy} at {endpoint}"));
     let capped = region.config().policies_allowing_bodies_over(max_body_bytes).unwrap_or_default();
-    if !capped.is_empty()
-        && let Ok(names) = humanize::first_of(&capped).parse()
-    {
-        metadata.insert(CAPPED_POLICIES_HEADER, names);
+    v1::StatusResponse {
+        max_absence_s: region.health().max_absence().map(|absence| absence.as_secs()),
+        unused_policies: policies.unused_holds().map(ToString::to_string).chain(endpoints).collect(),
+        max_envelope_body_bytes: Some(max_body_bytes),
+        capped_policies: capped.iter().map(ToString::to_string).collect(),
+        policy_requests: PolicyName::parse(&request.policy)
+            .map(|name| requests_of(policies, &name))
+            .unwrap_or_default(),
+        ..encode::status(status)
     }
-    let policy = asked.get(POLICY_HEADER).and_then(|name| PolicyName::parse(name.to_str().ok()?).ok());
-    for sentence in policy.iter().flat_map(|policy| requests_of(&status.health.policies, policy)) {
-        metadata.append_bin(POLICY_REQUESTS_HEADER, MetadataValue::from_bytes(sentence.as_bytes()));
-    }
-    let mut response = Response::new(encode::status(status));
-    *response.metadata_mut() = metadata;
-    response
 }
 
 fn requests_of(in_force: &PoliciesInForce, policy: &PolicyName) -> Vec<String> {

@@ -92,7 +92,7 @@ async fn new_keys(world: &World, node: u64) -> anyhow::Result<Vec<String>> {
 }
 
 async fn observe(regions: &Regions, node: u64) -> anyhow::Result<Observation> {
-    let status = client::admin(regions.world.api(node)?)?.status(api::StatusRequest {}).await?.into_inner();
+    let status = client::admin(regions.world.api(node)?)?.status(api::StatusRequest::default()).await?.into_inner();
     let client = regions.at(node)?;
     let keys = new_keys(&regions.world, node).await?;
     let refusal = async |key: &String| match timeout(PATIENCE, ReserveCall::new(key, 1).send(client)).await {

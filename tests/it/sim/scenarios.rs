@@ -220,7 +220,8 @@ fn a_region_is_away_for_a_day() -> anyhow::Result<()> {
         }
         let end_ms = began_ms + u64::try_from((STEP * STEPS).as_millis())?;
         for node in regions.world.nodes() {
-            let status = client::admin(regions.world.api(node)?)?.status(api::StatusRequest {}).await?.into_inner();
+            let status =
+                client::admin(regions.world.api(node)?)?.status(api::StatusRequest::default()).await?.into_inner();
             let is_there = |group: &api::GroupStatus| !group.clock_held && group.log_time_unix_ms >= end_ms;
             ensure!(status.groups.iter().all(is_there), "a day has passed at node {node}: {status:?}");
         }

@@ -18,7 +18,6 @@ use crate::cli::output::{self, Output};
 use crate::rules::policy::diff::Change;
 use crate::rules::policy::lint::{self, Finding, Level};
 use crate::rules::policy::set::{PolicyError, PolicySet};
-use crate::serving::api::MAX_BODY_HEADER;
 
 /// What is applied, and what it may do.
 #[derive(Debug, clap::Args)]
@@ -111,15 +110,14 @@ pub(super) fn run(common: &CommonArgs, apply: Apply) -> Result<Exit, CommandErro
     }
 }
 
-/// Names the policies that allow larger bodies than the node stores. `None` also if the node does not state its limit:
-/// it is older than 0.9.0, or the caller may not read its status.
+/// Names the policies that allow larger bodies than the node stores. `None` also if the caller may not read the node's status.
 async fn capped_policies(node: &NodeConnection, set: &PolicySet) -> Option<String> {
     if set.allowing_bodies_over(0).is_empty() {
         return None;
     }
-    let response = node.admin().status(v1::StatusRequest {}).await.ok()?;
-    let limit = response.metadata().get(MAX_BODY_HEADER)?.to_str().ok()?;
-    let names = set.allowing_bodies_over(limit.parse().ok()?);
+    let status = node.admin().status(v1::StatusRequest::default()).await.ok()?.into_inner();
+    let limit = status.max_envelope_body_bytes?;
+    let names = set.allowing_bodies_over(limit);
     (!names.is_empty()).then(|| status::capped_policies_text(&humanize::first_of(&names), limit))
 }
 
