@@ -13,14 +13,3 @@ pub mod router;
 pub mod rules;
 pub mod serving;
 pub mod storage;
-
-// The paths of released versions.
-#[doc(hidden)]
-pub use self::{
-    base::{clock, files, hashing, humanize, ids, limits, peer_proto, platform, telemetry, time, tls, wan_simulator},
-    consensus::{global_groups, peers, raft, state_machine},
-    reports::{capacity, governance, health, reconciliation},
-    rules::{cluster_config, multi_region, policy, reservation, traffic},
-    serving::{api, console, gateway, issuers, server},
-    storage::{backup, codec, encryption, store},
-};

@@ -26,8 +26,6 @@ INTERNALS = DOCS / "internals"
 # Pages of the internals that are where a visitor of the repository looks for them.
 DOORS = [DOCS / "ARCHITECTURE.md", DOCS / "CONTRIBUTING.md"]
 SUMMARY = "SUMMARY.md"
-# A page that is kept only because a released program prints its address.
-MOVED = re.compile(r"# Moved\n.*?\]\((?P<path>[^)]+)\.md\)", re.DOTALL)
 # Code is matched first, so that nothing in it is taken for a link.
 CODE_OR_LINK = re.compile(r"(`+).*?\1|\]\((?P<path>[^)#:\s]+)(?=[)#])", re.DOTALL)
 
@@ -62,7 +60,7 @@ def place(file: Path) -> Path:
 
 
 def pages() -> list[Path]:
-    return [page for page in sorted(DOCS.rglob("*.md")) if not MOVED.match(page.read_text())]
+    return sorted(DOCS.rglob("*.md"))
 
 
 def contents(book: Book) -> str:
@@ -148,20 +146,6 @@ def build(mdbook: str, book: Book, work: Path, site: Path) -> None:
     built.check_returncode()
 
 
-def write_redirects(site: Path) -> None:
-    for page in DOCS.rglob("*.md"):
-        if moved := MOVED.match(page.read_text()):
-            file, target = site / place(page).with_suffix(".html"), f"{moved['path']}.html"
-            # The redirect keeps the anchor. With these, the check of links finds it on both pages.
-            anchors = re.findall(r'<a id="([^"]+)">', page.read_text())
-            sections = "".join(f'<a id="{anchor}" href="{target}#{anchor}"></a>' for anchor in anchors)
-            file.parent.mkdir(exist_ok=True)
-            file.write_text(
-                f'<!doctype html><title>Moved</title><a href="{target}">This page has moved.</a>{sections}\n'
-                f'<script>location.replace("{target}" + location.hash)</script>\n'
-            )
-
-
 def main(mdbook: str, site: Path) -> None:
     with tempfile.TemporaryDirectory() as work:
         for name in ("site.css", "site.js"):
@@ -169,7 +153,6 @@ def main(mdbook: str, site: Path) -> None:
         copy_pages(Path(work, "src"))
         for book in BOOKS:
             build(mdbook, book, Path(work), site)
-    write_redirects(site)
     refuse(links.broken(site))
     print(f"site: open {site / 'index.html'}")
 

@@ -1,7 +1,6 @@
 //! The commands of the binary: they parse flags and return an exit code. Each has its own file.
 //!
-//! The result of a command goes to stdout, logs and errors go to stderr. Users of the crate as a library need
-//! [`region_file`] only; all else for them is in `node`.
+//! The result of a command goes to stdout, logs and errors go to stderr.
 
 mod bench;
 mod client;

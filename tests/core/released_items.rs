@@ -32,10 +32,3 @@ async fn a_fake_of_a_service_needs_only_the_methods_that_it_serves() {
     let response = Fake.announce_backup(tonic::Request::new(v1::AnnounceBackupRequest::default())).await;
     assert_eq!(response.unwrap_err().code(), tonic::Code::Unimplemented);
 }
-
-#[test]
-#[expect(deprecated, reason = "the test is about names that the program no longer uses")]
-fn names_of_version_0_5_exist() {
-    let _ = (holdfast::raft::Group::start, holdfast::store::GroupStore::records, holdfast::codec::keys::records_after);
-    assert_eq!(holdfast::capacity::measurements::MIN_LED_PARTITIONS, 4);
-}

@@ -172,7 +172,7 @@ pub(crate) fn broken_mentions(path: &str, text: &str, tree: &Tree) -> Vec<String
 }
 
 /// Whether the page of an address exists, and its anchor if it has one.
-pub(crate) fn exists(address: &str, tree: &Tree) -> bool {
+fn exists(address: &str, tree: &Tree) -> bool {
     let (page, anchor) = address.split_once('#').unwrap_or((address, ""));
     tree.get(page).is_some_and(|page| anchor.is_empty() || has_anchor(page, anchor))
 }

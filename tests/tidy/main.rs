@@ -4,7 +4,6 @@
 //! [`tables`] has the rules, [`checks`] finds violations, and [`planted`] proves that each check can fail. The test
 //! reads the repository that it was built in, and uses nothing of the library.
 
-mod addresses;
 mod checks;
 mod circles;
 mod layers;
@@ -175,16 +174,5 @@ fn released_names_are_kept() {
     if std::env::var_os("RELEASE").is_some() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(released::RELEASED);
         fs::write(file, released::with_this_release(&tree)).unwrap();
-    }
-}
-
-#[test]
-fn released_addresses_lead_somewhere() {
-    let tree = repository();
-    assert!(tree.contains_key(addresses::RELEASED));
-    report(addresses::missing(&tree));
-    if std::env::var_os("RELEASE").is_some() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(addresses::RELEASED);
-        fs::write(file, addresses::with_this_release(&tree)).unwrap();
     }
 }

@@ -1,6 +1,5 @@
 //! Plants a violation for each check, which has to find it and to accept valid text beside it.
 
-use crate::addresses;
 use crate::checks::{self, Tree};
 use crate::circles;
 use crate::released;
@@ -271,20 +270,4 @@ fn a_released_name_that_is_gone() {
     // A later release forgets no name.
     tree.insert(released::RELEASED.to_owned(), released::with_this_release(&tree));
     finds(&released::missing(&tree), &["holdfast ctl key --tenant: is in tests/released/names.txt", "bytes one = 1"]);
-}
-
-#[test]
-fn a_released_address_that_is_gone() {
-    let mut tree = tree(&[
-        (addresses::RELEASED, "docs/a.md#earlier\n"),
-        ("src/x.rs", "// docs/comment.md\nwarn!(\"see docs/a.md#logged.\");"),
-        ("deploy/alerts.yml", "runbook_url: https://holdfast.example/docs/a.md#alert"),
-        ("docs/operations/b.md", "[a](../a.md#linked)"),
-        ("docs/a.md", "# Earlier\n## Logged\n## Alert\n<a id=\"linked\"></a>"),
-    ]);
-    tree.insert(addresses::RELEASED.to_owned(), addresses::with_this_release(&tree));
-    finds(&addresses::missing(&tree), &[]);
-    tree.insert("docs/a.md".to_owned(), String::new());
-    tree.remove("docs/operations/b.md");
-    finds(&addresses::missing(&tree), &["#alert", "#earlier", "#linked", "#logged", "docs/operations/b.md"]);
 }

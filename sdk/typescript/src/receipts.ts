@@ -123,7 +123,7 @@ export class ReceiptWorker {
     if (!Array.isArray(endpoints) || !endpoints.every(Boolean) || endpoints.includes("default")) {
       throw new TypeError(
         "endpoints must be a list of names, without `default`, which all unnamed jobs share. " +
-          "A job that gets a name refuses its earlier keys as a mismatch: see docs/guides/typescript/consumers.md#policies",
+          "A job that gets a name refuses its earlier keys as a mismatch: see docs/guides/consumers.md#policies",
       );
     }
     if (!(since instanceof Date) || Number.isNaN(since.getTime())) {

@@ -41,9 +41,6 @@ pub const MAX_PARTITION_BYTES: u64 = 30 * 1024 * MIB;
 /// The fewest partitions that a plan chooses. Each is a Raft group with its own messages and batches, so more than the
 /// records need only make a cluster slower.
 pub const MIN_PARTITIONS: u64 = 4;
-/// The partitions that plans before 0.6.0 let each node lead at least.
-#[deprecated(note = "plans use `MIN_PARTITIONS`, for the whole cluster")]
-pub const MIN_LED_PARTITIONS: u64 = 4;
 /// Recommended minimum size of the write buffers for each partition: smaller tables are compacted more often.
 pub const MIN_BUFFER_BYTES: u64 = 3 * MIB;
 

@@ -84,7 +84,7 @@ fn needs(carried: &[EndpointLoad], workload: &Workload) -> Vec<PartitionNeed> {
             name: MINIMUM,
             count: measurements::MIN_PARTITIONS,
             why: "more cannot be added later, but each takes processor time even when idle".to_owned(),
-            source: "docs/adr/0003-fixed-partitions.md",
+            source: "docs/internals/adr/0003-fixed-partitions.md",
         },
         PartitionNeed {
             name: "leaders",
