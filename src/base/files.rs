@@ -3,7 +3,7 @@
 //! A file is UTF-8, unless its byte-order mark says UTF-16. Other encodings are refused, not guessed: a misread name could
 //! protect the wrong endpoint.
 
-pub mod lenient_toml;
+pub(crate) mod lenient_toml;
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// Why a text file was refused.
 #[derive(Debug, thiserror::Error)]
-pub enum TextError {
+pub(crate) enum TextError {
     /// The file cannot be read.
     #[error("cannot read {}: {why}", path.display())]
     Read {
@@ -44,7 +44,7 @@ pub enum TextError {
 ///
 /// # Errors
 /// When the file cannot be read, is larger than `most`, or is in another encoding.
-pub fn read_text(path: &Path, most: u64) -> Result<String, TextError> {
+pub(crate) fn read_text(path: &Path, most: u64) -> Result<String, TextError> {
     let file = File::open(path).map_err(|why| TextError::Read { path: path.to_owned(), why })?;
     read_text_from(file, path, most)
 }
@@ -53,7 +53,7 @@ pub fn read_text(path: &Path, most: u64) -> Result<String, TextError> {
 ///
 /// # Errors
 /// If it cannot be read or decoded, or has more than `most` bytes.
-pub fn read_text_from(source: impl Read, path: &Path, most: u64) -> Result<String, TextError> {
+pub(crate) fn read_text_from(source: impl Read, path: &Path, most: u64) -> Result<String, TextError> {
     let unreadable = |why| TextError::Read { path: path.to_owned(), why };
     let mut bytes = Vec::new();
     let read = source.take(most.saturating_add(1)).read_to_end(&mut bytes).map_err(unreadable)?;

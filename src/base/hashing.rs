@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 /// aHash with random keys, because clients choose what is hashed. The keys come from the standard library, whose
 /// randomness follows the seed of a simulation.
 #[derive(Clone, Debug)]
-pub struct KeyedHasher(ahash::RandomState);
+pub(crate) struct KeyedHasher(ahash::RandomState);
 
 impl Default for KeyedHasher {
     fn default() -> Self {

@@ -2,7 +2,7 @@
 
 mod toml_errors;
 
-pub use self::toml_errors::toml_error;
+pub(crate) use self::toml_errors::toml_error;
 
 /// A count of bytes: exact below 10 KiB, else with one decimal.
 #[must_use]
@@ -20,7 +20,7 @@ pub fn bytes(count: u64) -> String {
 
 /// A count with thousands separators, such as `12,345`.
 #[must_use]
-pub fn count(number: u64) -> String {
+pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -34,13 +34,13 @@ pub fn count(number: u64) -> String {
 
 /// A count with its noun, such as `1 request` or `1,200 requests`.
 #[must_use]
-pub fn amount(number: u64, noun: &str) -> String {
+pub(crate) fn amount(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
 /// A duration in its largest unit, rounded down.
 #[must_use]
-pub fn duration(ms: u64) -> String {
+pub(crate) fn duration(ms: u64) -> String {
     let units = [(86_400_000, 2, "days"), (3_600_000, 2, "h"), (60_000, 2, "min"), (1_000, 1, "s")];
     let unit = units.into_iter().find(|(size, least, _)| ms >= size * least);
     unit.map_or_else(|| format!("{ms} ms"), |(size, _, name)| format!("{} {name}", count(ms / size)))
@@ -48,19 +48,19 @@ pub fn duration(ms: u64) -> String {
 
 /// A count with its noun, which gets an `s` unless the count is 1.
 #[must_use]
-pub fn counted(count: impl TryInto<u64>, noun: &str) -> String {
+pub(crate) fn counted(count: impl TryInto<u64>, noun: &str) -> String {
     amount(count.try_into().unwrap_or(u64::MAX), noun)
 }
 
 /// Items, separated by commas.
 #[must_use]
-pub fn listed(items: impl IntoIterator<Item: ToString>) -> String {
+pub(crate) fn listed(items: impl IntoIterator<Item: ToString>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// A text as one word of a shell's command, in quotes if it needs them.
 #[must_use]
-pub fn shell_word(text: &str) -> String {
+pub(crate) fn shell_word(text: &str) -> String {
     if !text.is_empty() && text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character)) {
         return text.to_owned();
     }
@@ -69,7 +69,7 @@ pub fn shell_word(text: &str) -> String {
 
 /// Names in one line: the first ten, and the number of the others.
 #[must_use]
-pub fn first_of(names: &[String]) -> String {
+pub(crate) fn first_of(names: &[String]) -> String {
     let (shown, others) = names.split_at(names.len().min(10));
     match others.len() {
         0 => shown.join(", "),

@@ -169,7 +169,7 @@ impl HomeId {
 
 /// The known name that is most similar to a misspelt one, if at most a third of the characters differ. Ignores case.
 #[must_use]
-pub fn closest_name<'a, S: AsRef<str>>(name: &str, known: &'a [S]) -> Option<&'a str> {
+pub(crate) fn closest_name<'a, S: AsRef<str>>(name: &str, known: &'a [S]) -> Option<&'a str> {
     let lower = str::to_lowercase;
     let distances =
         known.iter().map(|candidate| (edit_distance(&lower(name), &lower(candidate.as_ref())), candidate.as_ref()));
@@ -180,7 +180,7 @@ pub fn closest_name<'a, S: AsRef<str>>(name: &str, known: &'a [S]) -> Option<&'a
 /// The first line of a parser's error message, with a suggestion for an unknown name. The message has to name the
 /// unknown name first and then the known ones, in backticks.
 #[must_use]
-pub fn with_suggestion(message: &str) -> String {
+pub(crate) fn with_suggestion(message: &str) -> String {
     let message = message.split('\n').next().unwrap_or_default();
     let mut names = message.split('`').skip(1).step_by(2);
     let is_unknown = message.starts_with("unknown ");
@@ -214,7 +214,7 @@ impl GroupId {
 
     /// The regional group of a partition.
     #[must_use]
-    pub const fn regional(partition: PartitionId) -> Self {
+    pub(crate) const fn regional(partition: PartitionId) -> Self {
         Self(partition.0)
     }
 
@@ -297,13 +297,13 @@ impl FencingToken {
     /// The token of a grant that an epoch may have made without replicating it (R22). Positions begin at 1, so it is
     /// before every real token of the epoch.
     #[must_use]
-    pub const fn presumed(epoch: Epoch) -> Self {
+    pub(crate) const fn presumed(epoch: Epoch) -> Self {
         Self { epoch, sequence: 0 }
     }
 
     /// Whether it is the presumed token of an epoch.
     #[must_use]
-    pub const fn is_presumed(self) -> bool {
+    pub(crate) const fn is_presumed(self) -> bool {
         self.sequence == 0
     }
 }

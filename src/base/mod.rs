@@ -1,10 +1,10 @@
 //! What all other folders share. Pure modules may use only [`ids`], [`time`], [`limits`] and [`humanize`].
 
 pub mod clock;
-pub mod files;
+pub(crate) mod files;
 #[cfg(test)]
 pub(crate) mod golden_files;
-pub mod hashing;
+pub(crate) mod hashing;
 pub mod humanize;
 pub mod ids;
 pub mod limits;

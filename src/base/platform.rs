@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::machine::{Machine, Memory};
+pub(crate) use self::machine::{Machine, Memory};
 pub(crate) use self::system_allocator::{limit_heaps, return_freed_memory};
 use crate::base::limits;
 
@@ -86,12 +86,12 @@ pub fn raise_open_file_limit() -> io::Result<()> {
 
 /// How many files this process may have open.
 #[must_use]
-pub fn open_file_limit() -> u64 {
+pub(crate) fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Starts blocking work on a separate thread. In a simulation it is a task. It goes on if the future is dropped.
-pub fn run_blocking<T: Send + 'static>(
+pub(crate) fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> BoxFuture<'static, Result<T, JoinError>> {
     let task = start_blocking(Box::new(move || Box::new(work())));
@@ -130,7 +130,7 @@ fn start_blocking(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Join
 
 /// Long-running work on its own thread.
 #[derive(Debug)]
-pub enum DedicatedTask {
+pub(crate) enum DedicatedTask {
     /// A thread of a real machine.
     Thread(std::thread::JoinHandle<()>),
     /// A task of a simulated machine.
@@ -143,7 +143,7 @@ impl DedicatedTask {
     /// # Errors
     /// If the system cannot start a thread.
     #[expect(clippy::disallowed_methods, reason = "the owner joins the task")]
-    pub fn start(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
+    pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         if simulated_machine().is_some() {
             return Ok(Self::Task(tokio::spawn(work)));
         }
@@ -152,7 +152,7 @@ impl DedicatedTask {
     }
 
     /// Waits until the work has ended. Returns `false` if it panicked.
-    pub async fn join(self) -> bool {
+    pub(crate) async fn join(self) -> bool {
         match self {
             Self::Thread(thread) => matches!(run_blocking(move || thread.join()).await, Ok(Ok(()))),
             Self::Task(task) => task.await.is_ok(),
@@ -179,7 +179,7 @@ fn block_on(work: impl Future<Output = ()>) {
 }
 
 /// Waits for the duration of a disk sync on a simulated machine. Returns at once on a real one.
-pub async fn simulate_sync_delay() {
+pub(crate) async fn simulate_sync_delay() {
     if let Some(machine) = simulated_machine() {
         tokio::time::sleep(machine.next_sync_duration()).await;
     }
@@ -199,7 +199,7 @@ const UNIX_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST)
 
 /// A port that does not listen yet. It refuses connections, so that callers turn to another node at once.
 #[derive(Debug)]
-pub struct BoundPort {
+pub(crate) struct BoundPort {
     /// `None` on a simulated machine.
     socket: Option<TcpSocket>,
     address: SocketAddr,
@@ -210,7 +210,7 @@ impl BoundPort {
     ///
     /// # Errors
     /// If the address does not belong to this machine, or another socket listens on it.
-    pub fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
         if simulated_machine().is_some() {
             return Ok(Self { socket: None, address });
         }
@@ -222,7 +222,7 @@ impl BoundPort {
 
     /// The address, with the port that the system has chosen in place of 0.
     #[must_use]
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -230,10 +230,10 @@ impl BoundPort {
     ///
     /// # Errors
     /// If another socket has begun to listen on the address meanwhile.
-    pub fn listen(self) -> io::Result<Listener> {
+    pub(crate) fn listen(self) -> io::Result<Listener> {
         match (self.socket, simulated_machine()) {
             (Some(socket), _) => socket.listen(limits::LISTEN_BACKLOG).map(Listener::Tcp),
-            (None, Some(machine)) => Ok(Listener::Simulated(machine.listen(self.address)?, self.address)),
+            (None, Some(machine)) => Ok(Listener::Simulated(machine.listen(self.address)?)),
             (None, None) => Err(io::ErrorKind::NetworkDown.into()),
         }
     }
@@ -241,46 +241,26 @@ impl BoundPort {
 
 /// A listening socket.
 #[derive(Debug)]
-pub enum Listener {
+pub(crate) enum Listener {
     /// A socket of a real machine.
     Tcp(TcpListener),
     /// A Unix socket.
     Unix(UnixListener),
     /// A socket of a simulated machine.
-    Simulated(SimulatedConnections, SocketAddr),
+    Simulated(SimulatedConnections),
 }
 
 impl Listener {
-    /// Listens on an address.
-    ///
-    /// # Errors
-    /// If the address does not belong to this machine or is in use.
-    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
-        BoundPort::bind(address)?.listen()
-    }
-
-    /// The address of the socket.
-    ///
-    /// # Errors
-    /// If the system does not return it.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        match self {
-            Self::Tcp(listener) => listener.local_addr(),
-            Self::Unix(_) => Ok(UNIX_ADDRESS),
-            Self::Simulated(_, address) => Ok(*address),
-        }
-    }
-
     /// Waits for the next connection, and returns it with the client's address. Cancelling the wait loses no
     /// connection.
     ///
     /// # Errors
     /// If accepting fails. A later call may succeed.
-    pub async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)> {
+    pub(crate) async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)> {
         match self {
             Self::Tcp(listener) => listener.accept().await.map(|(stream, peer)| (Stream::Tcp(stream), peer)),
             Self::Unix(listener) => Ok((Stream::Other(Box::new(listener.accept().await?.0)), UNIX_ADDRESS)),
-            Self::Simulated(connections, _) => {
+            Self::Simulated(connections) => {
                 let (stream, peer) = connections.recv().await.ok_or(io::ErrorKind::NetworkDown)?;
                 Ok((Stream::Other(stream), peer))
             }
@@ -296,7 +276,7 @@ impl From<TcpListener> for Listener {
 
 /// An accepted connection.
 #[derive(Debug)]
-pub enum Stream {
+pub(crate) enum Stream {
     /// A TCP connection of a real machine.
     Tcp(TcpStream),
     /// A connection with TLS, over a Unix socket, or of a simulated machine.
@@ -308,7 +288,7 @@ impl Stream {
     ///
     /// # Errors
     /// If the system refuses. Small messages may then be delayed.
-    pub fn set_nodelay(&self) -> io::Result<()> {
+    pub(crate) fn set_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_nodelay(true),
             Self::Other(_) => Ok(()),

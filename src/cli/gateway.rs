@@ -214,7 +214,7 @@ async fn serve(
             if let Some(node) = &node {
                 finish_upgrade(node.local_addr()).await.context("the embedded store cannot upgrade its data")?;
             }
-            gateway::Gateway::start_on(start, socket).await.map_err(gateway_start_error)
+            gateway::Gateway::start(start, socket).await.map_err(gateway_start_error)
         };
         match gateway.await {
             Ok(gateway) => Ok((node, gateway)),

@@ -1,6 +1,6 @@
 //! Replication: Raft groups, the state machines that they drive, and the connections to other nodes.
 
-pub mod global_groups;
+pub(crate) mod global_groups;
 pub mod peers;
 pub mod raft;
-pub mod state_machine;
+pub(crate) mod state_machine;

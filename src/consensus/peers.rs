@@ -25,8 +25,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-pub use self::commit_delay::CommitDelay;
-pub use self::runs::{Newness, RunMismatch, RunTracker, restored_peer};
+pub(crate) use self::commit_delay::CommitDelay;
+pub(crate) use self::runs::{Newness, RunMismatch, RunTracker, restored_peer};
 pub(crate) use self::term_boundaries::TermBoundaries;
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
@@ -43,24 +43,24 @@ use crate::reports::health::Contact;
 use crate::rules::cluster_config::version::ClusterVersion;
 
 /// The version of the node-to-node protocol.
-pub const PROTOCOL: u32 = 8;
+pub(crate) const PROTOCOL: u32 = 8;
 /// The same protocol, in a single-region cluster that is prepared for a second region. Versions that do not support
 /// this refuse to join: they would not replicate their changes to other regions.
-pub const PROTOCOL_EXPANDABLE: u32 = 9;
+pub(crate) const PROTOCOL_EXPANDABLE: u32 = 9;
 /// The same protocol, in a restored region. Versions that do not support this refuse to join: they would grant older
 /// keys without `possible_duplicate`.
-pub const PROTOCOL_RESTORED: u32 = 10;
+pub(crate) const PROTOCOL_RESTORED: u32 = 10;
 
 /// The protocol version that a node names: that of its data directory, or the cluster's active version once it was
 /// raised, so that programs that do not know it refuse to join.
 #[must_use]
-pub fn protocol_of(directory: u32, active: ClusterVersion) -> u32 {
+pub(crate) fn protocol_of(directory: u32, active: ClusterVersion) -> u32 {
     if active > ClusterVersion::FIRST { active.0 } else { directory }
 }
 
 /// Whether this program can be in a cluster with a node that names this protocol version.
 #[must_use]
-pub fn is_compatible(protocol: u32) -> bool {
+pub(crate) fn is_compatible(protocol: u32) -> bool {
     (PROTOCOL..=ClusterVersion::NEWEST.0).contains(&protocol)
 }
 
@@ -84,7 +84,7 @@ const FROM_HEADER: &str = "holdfast-from";
 const TO_HEADER: &str = "holdfast-to";
 
 /// A client of one peer. Cheap to clone.
-pub type Client = PeerClient<InterceptedService<Channel, AddIdentity>>;
+pub(crate) type Client = PeerClient<InterceptedService<Channel, AddIdentity>>;
 
 /// Adds the identity of the caller and of the intended node to every call, with the caller's introduction.
 #[derive(Clone)]
@@ -137,7 +137,7 @@ pub struct Peers {
 
 /// Why a call of another node is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallerRefused {
+pub(crate) enum CallerRefused {
     /// The caller belongs to another cluster.
     #[error("this node belongs to cluster {here}, the caller to {caller}: check the region file of both")]
     OtherCluster {
@@ -181,13 +181,13 @@ impl Peers {
 
     /// Like [`Peers::new`], with the TLS of the peer port.
     #[must_use]
-    pub fn with_tls(me: Node, facts: Facts, tls: PortTls) -> Arc<Self> {
+    pub(crate) fn with_tls(me: Node, facts: Facts, tls: PortTls) -> Arc<Self> {
         Self::with_runs(me, facts, tls, RunTracker::default())
     }
 
     /// Like [`Peers::with_tls`], for a node with a data directory.
     #[must_use]
-    pub fn with_runs(me: Node, facts: Facts, tls: PortTls, runs: RunTracker) -> Arc<Self> {
+    pub(crate) fn with_runs(me: Node, facts: Facts, tls: PortTls, runs: RunTracker) -> Arc<Self> {
         let mismatch_notices = Mutex::new(LogThrottle::new(NOTICE_PERIOD));
         Arc::new(Self {
             me,
@@ -209,7 +209,7 @@ impl Peers {
 
     /// The load of this node, as it reports it to the others.
     #[must_use]
-    pub fn commit_delay(&self) -> &CommitDelay {
+    pub(crate) fn commit_delay(&self) -> &CommitDelay {
         &self.commit_delay
     }
 
@@ -270,7 +270,7 @@ impl Peers {
 
     /// Whether a node belongs to another region.
     #[must_use]
-    pub fn is_in_other_region(&self, node_id: u64) -> bool {
+    pub(crate) fn is_in_other_region(&self, node_id: u64) -> bool {
         let region = |peer: &PeerState| Some(!peer.node.region.is_empty() && peer.node.region != self.me.region);
         self.read_peer(node_id, region).unwrap_or(false)
     }
@@ -283,7 +283,7 @@ impl Peers {
 
     /// A client for bulk data. Uses its own connection, so that small messages do not wait behind it.
     #[must_use]
-    pub fn bulk_client(&self, node_id: u64) -> Option<Client> {
+    pub(crate) fn bulk_client(&self, node_id: u64) -> Option<Client> {
         self.read_peer(node_id, |peer| peer.bulk_client.clone())
     }
 
@@ -349,14 +349,14 @@ impl Peers {
     }
 
     /// Records a message from a peer, with the reading of its wall clock.
-    pub fn record_clock(&self, node_id: u64, clock_unix_ms: u64) {
+    pub(crate) fn record_clock(&self, node_id: u64, clock_unix_ms: u64) {
         let ours = clock::wall_unix_ms();
         let ahead_ms = i64::try_from(i128::from(clock_unix_ms) - i128::from(ours)).unwrap_or_default();
         self.update_contact(node_id, |peer| peer.clock_ahead_ms = Some(ahead_ms));
     }
 
     /// Records a message without a clock reading, such as those that a leader sends to its followers.
-    pub fn record_contact(&self, node_id: u64) {
+    pub(crate) fn record_contact(&self, node_id: u64) {
         self.update_contact(node_id, |_| {});
     }
 
@@ -370,21 +370,21 @@ impl Peers {
 
     /// Whether a message from a peer was received recently.
     #[must_use]
-    pub fn is_reachable(&self, node_id: u64) -> bool {
+    pub(crate) fn is_reachable(&self, node_id: u64) -> bool {
         let now = clock::monotonic();
         let received = |peer: &PeerState| peer.last_contact.filter(|at| now.since(*at) < REACHABLE_PERIOD);
         node_id == self.me.node_id || self.read_peer(node_id, received).is_some()
     }
 
     /// Records the result of a periodic query: the nodes that the peer reports as silent, or `None` without a reply.
-    pub fn record_query(&self, node_id: u64, silent: Option<&[u64]>) {
+    pub(crate) fn record_query(&self, node_id: u64, silent: Option<&[u64]>) {
         if let Some(peer) = self.states.write().unwrap_or_else(PoisonError::into_inner).get_mut(&node_id) {
             peer.link.record(silent);
         }
     }
 
     /// Records the state of a peer that has replied to a periodic query.
-    pub fn record_state(&self, node_id: u64, contact: Contact) {
+    pub(crate) fn record_state(&self, node_id: u64, contact: Contact) {
         if let (Contact::Reported(vitals), Some(node)) = (&contact, self.node(node_id)) {
             self.leader_hints.observe(node.region, node_id, vitals);
         }
@@ -395,7 +395,7 @@ impl Peers {
 
     /// What the last periodic query has shown of a peer.
     #[must_use]
-    pub fn contact(&self, node_id: u64) -> Contact {
+    pub(crate) fn contact(&self, node_id: u64) -> Contact {
         self.read_peer(node_id, |peer| Some(peer.link.contact.clone())).unwrap_or_default()
     }
 
@@ -408,26 +408,26 @@ impl Peers {
 
     /// Whether any peer did not reply to the last query, or was still starting.
     #[must_use]
-    pub fn has_absent_peer(&self) -> bool {
+    pub(crate) fn has_absent_peer(&self) -> bool {
         let states = self.states.read().unwrap_or_else(PoisonError::into_inner);
         states.values().any(|peer| matches!(peer.link.contact, Contact::Silent | Contact::Starting))
     }
 
     /// Whether a peer did not reply to the last query. It may be reachable all the same, by its own calls.
     #[must_use]
-    pub fn is_silent(&self, node_id: u64) -> bool {
+    pub(crate) fn is_silent(&self, node_id: u64) -> bool {
         self.read_peer(node_id, |peer| Some(peer.link.is_silent)).unwrap_or(false)
     }
 
     /// Whether a peer was silent so recently that the failed calls which it reports may be of that time.
     #[must_use]
-    pub fn has_just_returned(&self, node_id: u64) -> bool {
+    pub(crate) fn has_just_returned(&self, node_id: u64) -> bool {
         self.read_peer(node_id, |peer| Some(peer.link.has_just_returned())).unwrap_or(false)
     }
 
     /// Whether calls from one node to another are known to fail.
     #[must_use]
-    pub fn cannot_call(&self, from: u64, to: u64) -> bool {
+    pub(crate) fn cannot_call(&self, from: u64, to: u64) -> bool {
         if from == self.me.node_id {
             return self.is_silent(to);
         }
@@ -438,7 +438,7 @@ impl Peers {
     /// an even number. 0 while fewer than a majority of the voters are known, so that an unconfirmed clock does not
     /// advance log time.
     #[must_use]
-    pub fn bounded_clock_unix_ms(&self, voters: &[u64]) -> u64 {
+    pub(crate) fn bounded_clock_unix_ms(&self, voters: &[u64]) -> u64 {
         let others = voters.iter().filter(|id| **id != self.me.node_id);
         let ahead = others.filter_map(|id| self.read_peer(*id, |peer| peer.clock_ahead_ms));
         match log_time_offset_ms(ahead.collect(), voters.len()) {

@@ -11,7 +11,7 @@ use tokio::net::UnixSocket;
 use crate::base::platform::Listener;
 
 /// The name of the socket in the data directory.
-pub const ADMIN_SOCKET: &str = "admin.sock";
+pub(crate) const ADMIN_SOCKET: &str = "admin.sock";
 /// Maximum bytes of the path in a socket's address on Linux.
 const MAX_ADDRESS_BYTES: usize = 107;
 /// Maximum number of connections that wait to be accepted.

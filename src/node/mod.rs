@@ -53,7 +53,7 @@ use tokio::sync::watch as signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-pub use self::admin_socket::ADMIN_SOCKET;
+pub(crate) use self::admin_socket::ADMIN_SOCKET;
 use self::admin_socket::SocketFile;
 use self::ports::{ClientPort, Ports};
 use self::runs::NodeRun;

@@ -45,7 +45,7 @@ impl FormerNode {
 
     /// The address at which the node has met the restored cluster.
     #[must_use]
-    pub fn restored_peer(&self) -> &str {
+    pub(crate) fn restored_peer(&self) -> &str {
         &self.restored_peer
     }
 

@@ -134,7 +134,7 @@ impl RestoreSource {
 
     /// Whether a list is of this cluster, and was made after the data in the directory.
     #[must_use]
-    pub fn is_older_than(&self, list: &ErasureList) -> bool {
+    pub(crate) fn is_older_than(&self, list: &ErasureList) -> bool {
         list.cluster_id == self.identity.cluster_id && list.until_unix_ms >= self.config_time.unix_ms()
     }
 
@@ -165,7 +165,7 @@ impl RestoreSource {
 
     /// Whether the cluster has several regions, so that a restore removes all others.
     #[must_use]
-    pub fn has_other_regions(&self) -> bool {
+    pub(crate) fn has_other_regions(&self) -> bool {
         !self.identity.regions.is_empty()
     }
 

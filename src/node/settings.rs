@@ -196,7 +196,7 @@ impl NodeSettings {
 
     /// The nodes that create the global groups. Empty in a single-region cluster.
     #[must_use]
-    pub fn all_founders(&self) -> &[Founder] {
+    pub(crate) fn all_founders(&self) -> &[Founder] {
         match &self.cluster_source {
             ClusterSource::RegionFile(plan) if !plan.cluster_shape.regions.is_empty() => &plan.founders,
             ClusterSource::RegionFile(_) | ClusterSource::SingleNode(_) | ClusterSource::Join(_) => &[],

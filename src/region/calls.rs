@@ -18,7 +18,7 @@ use crate::storage::codec::pb;
 
 /// A response envelope: the first response, which every retry gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Envelope {
+pub(crate) struct Envelope {
     /// HTTP status, 100-599.
     pub status: u16,
     /// Headers in the order in which they were sent.
@@ -30,7 +30,7 @@ pub struct Envelope {
 impl Envelope {
     /// Converts the envelope into the stored message.
     #[must_use]
-    pub fn to_stored(&self) -> pb::Envelope {
+    pub(crate) fn to_stored(&self) -> pb::Envelope {
         pb::Envelope {
             status: u32::from(self.status),
             headers: self
@@ -54,7 +54,7 @@ impl Envelope {
 
     /// Converts a stored message into an envelope.
     #[must_use]
-    pub fn from_stored(stored: pb::Envelope) -> Self {
+    pub(crate) fn from_stored(stored: pb::Envelope) -> Self {
         Self {
             status: u16::try_from(stored.status).unwrap_or_default(),
             headers: stored.headers.into_iter().map(|header| (header.name, header.value)).collect(),
@@ -112,7 +112,7 @@ impl ReserveCall {
 
 /// Records the response of an execution.
 #[derive(Clone, Debug)]
-pub struct CompleteCall {
+pub(crate) struct CompleteCall {
     /// The key.
     pub key: RecordKey,
     /// Text of the grant's token.
@@ -125,7 +125,7 @@ pub struct CompleteCall {
 
 /// Identifies a grant.
 #[derive(Clone, Debug)]
-pub struct GrantCall {
+pub(crate) struct GrantCall {
     /// The key.
     pub key: RecordKey,
     /// Text of the grant's token.
@@ -134,11 +134,11 @@ pub struct GrantCall {
 
 /// Releases a grant.
 #[derive(Clone, Debug)]
-pub struct ReleaseCall(pub GrantCall);
+pub(crate) struct ReleaseCall(pub GrantCall);
 
 /// Restarts a grant's lease.
 #[derive(Clone, Debug)]
-pub struct ExtendCall {
+pub(crate) struct ExtendCall {
     /// The grant.
     pub grant: GrantCall,
     /// The new lease, in milliseconds.
@@ -149,7 +149,7 @@ pub struct ExtendCall {
 
 /// Stores a checkpoint with a grant.
 #[derive(Clone, Debug)]
-pub struct CheckpointCall {
+pub(crate) struct CheckpointCall {
     /// The grant.
     pub grant: GrantCall,
     /// The checkpoint.
@@ -158,11 +158,11 @@ pub struct CheckpointCall {
 
 /// Reads the state of a key.
 #[derive(Clone, Debug)]
-pub struct LookupCall(pub RecordKey);
+pub(crate) struct LookupCall(pub RecordKey);
 
 /// Claims a key whose attempt ended without an outcome.
 #[derive(Clone, Debug)]
-pub struct ClaimCall {
+pub(crate) struct ClaimCall {
     /// The key.
     pub key: RecordKey,
     /// Name of the worker that claims the key.
@@ -179,7 +179,7 @@ pub struct ClaimCall {
 
 /// Records an operator's verdict on a key whose outcome is unknown.
 #[derive(Clone, Debug)]
-pub struct ResolveCall {
+pub(crate) struct ResolveCall {
     /// The key.
     pub key: RecordKey,
     /// Fencing token that the operator inspected.
@@ -196,7 +196,7 @@ pub struct ResolveCall {
 
 /// A grant as the client receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientGrant {
+pub(crate) struct ClientGrant {
     /// Text of the token, with claims and MAC.
     pub token: String,
     /// The fencing token.
@@ -225,7 +225,7 @@ pub struct ClientGrant {
 
 /// Outcome of Reserve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReserveOutcome {
+pub(crate) enum ReserveOutcome {
     /// The client has to execute the request.
     Granted(Box<ClientGrant>),
     /// The key is completed: the stored response.
@@ -271,7 +271,7 @@ pub enum ReserveOutcome {
 
 /// A stored response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replay {
+pub(crate) struct Replay {
     /// The response envelope.
     pub envelope: Envelope,
     /// When the key was completed.
@@ -299,7 +299,7 @@ pub struct KeyLocation {
 
 /// An outcome with the place of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Located<T> {
+pub(crate) struct Located<T> {
     /// The outcome.
     pub outcome: T,
     /// Home, partition and epoch of the key.
@@ -308,7 +308,7 @@ pub struct Located<T> {
 
 /// Outcome of Complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CompleteOutcome {
+pub(crate) struct CompleteOutcome {
     /// How the completion was recorded.
     pub recorded: CompletionResult,
     /// When the record expires.
@@ -317,7 +317,7 @@ pub struct CompleteOutcome {
 
 /// Outcome of a call that changes a running grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GrantOutcome {
+pub(crate) enum GrantOutcome {
     /// The change is committed.
     Done,
     /// The token is not the key's current one. The key is in this state.
@@ -326,7 +326,7 @@ pub enum GrantOutcome {
 
 /// Outcome of Claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClaimOutcome {
+pub(crate) enum ClaimOutcome {
     /// The caller holds the key.
     Claimed(Box<ClientGrant>),
     /// The key is in this state, which the call does not claim.
@@ -337,7 +337,7 @@ pub enum ClaimOutcome {
 
 /// An operator's verdict on an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OperatorVerdict {
+pub(crate) enum OperatorVerdict {
     /// The attempt was executed, with this response.
     Executed(Envelope),
     /// The attempt was not executed.
@@ -346,7 +346,7 @@ pub enum OperatorVerdict {
 
 /// Outcome of Resolve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResolveOutcome {
+pub(crate) enum ResolveOutcome {
     /// The verdict is recorded. The key is in this state.
     Resolved(RecordState),
     /// The key has another last token, or no unknown outcome. It is in this state.
@@ -356,7 +356,7 @@ pub enum ResolveOutcome {
 /// The record of a key. For a completed key, fingerprint, fencing token, attempt and lease are those of the completed
 /// grant, else those of the last grant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyDetails {
+pub(crate) struct KeyDetails {
     /// State of the key.
     pub state: RecordState,
     /// The endpoint of the last grant.
@@ -398,7 +398,7 @@ pub struct KeyDetails {
 impl KeyDetails {
     /// Builds the view of a record, with the envelope of its answer.
     #[must_use]
-    pub fn from_record(record: Record, envelope: Option<Envelope>) -> Self {
+    pub(crate) fn from_record(record: Record, envelope: Option<Envelope>) -> Self {
         let answered = record.answer.and_then(|answer| record.attempts.iter().find(|one| one.token == answer.token));
         let shown = answered.or_else(|| record.last());
         Self {

@@ -16,7 +16,7 @@ pub(crate) const LONGEST_RETRY: Duration = Duration::from_secs(5);
 
 /// The node that leads a partition, with the address that clients use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderNode {
+pub(crate) struct LeaderNode {
     /// Number of the node.
     pub node_id: u64,
     /// Address of its public API. Empty if the node has not published one.
@@ -183,25 +183,25 @@ pub enum Cause {
 
 impl Cause {
     /// A cause without a type of its own.
-    pub fn other(reason: impl Into<String>, retry_after: Duration) -> Self {
+    pub(crate) fn other(reason: impl Into<String>, retry_after: Duration) -> Self {
         Self::Other { reason: reason.into(), retry_after }
     }
 
     /// The failure of a call that had no effect, and will have none.
     #[must_use]
-    pub const fn definite(self) -> Failure {
+    pub(crate) const fn definite(self) -> Failure {
         Failure::Unavailable { certainty: Certainty::Definite, cause: self }
     }
 
     /// The failure of a call that may have had an effect.
     #[must_use]
-    pub const fn indefinite(self) -> Failure {
+    pub(crate) const fn indefinite(self) -> Failure {
         Failure::Unavailable { certainty: Certainty::Indefinite, cause: self }
     }
 
     /// When to retry.
     #[must_use]
-    pub const fn retry_after(&self) -> Duration {
+    pub(crate) const fn retry_after(&self) -> Duration {
         match self {
             Self::NotReplicated | Self::GrantNotReturned(_) => Duration::from_millis(100),
             Self::NotApplied(_) | Self::NotRecovered => Duration::from_millis(200),
@@ -262,7 +262,7 @@ pub(super) fn config_being_copied() -> Failure {
 /// A failure, with the leader of the key's partition if that is another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{failure}")]
-pub struct CallError {
+pub(crate) struct CallError {
     /// The failure.
     pub failure: Failure,
     /// The node to call instead.

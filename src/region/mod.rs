@@ -9,18 +9,18 @@
 //! | `partition`, `leader` | one partition on this node; one term in which the node leads it |
 //! | `homes` | epochs, home leases and replication |
 
-pub mod admin;
-pub mod admission;
-pub mod calls;
-pub mod config;
-pub mod failure;
+pub(crate) mod admin;
+pub(crate) mod admission;
+pub(crate) mod calls;
+pub(crate) mod config;
+pub(crate) mod failure;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod homes;
 pub mod keys;
 mod leader;
 mod partition;
-pub mod queries;
+pub(crate) mod queries;
 mod services;
 mod settings;
 #[cfg(test)]
@@ -35,7 +35,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 
-pub use self::settings::RegionSettings;
+pub(crate) use self::settings::RegionSettings;
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{GroupId, PartitionCount, PartitionId, RecordKey, RegionName};
 use crate::base::limits;
@@ -168,7 +168,7 @@ impl Region {
     ///
     /// # Errors
     /// When a partition stops before it is served.
-    pub async fn wait_until_serving(&self) -> Result<(), StoreError> {
+    pub(crate) async fn wait_until_serving(&self) -> Result<(), StoreError> {
         for partition in self.partitions.iter() {
             // A partition that stops does not notify, so the state is polled as well.
             while tokio::time::timeout(STOP_POLL, partition.slot.wait_for_leader()).await.is_err() {
@@ -205,7 +205,7 @@ impl Region {
 
     /// Number of partitions of the cluster.
     #[must_use]
-    pub fn partition_count(&self) -> PartitionCount {
+    pub(crate) fn partition_count(&self) -> PartitionCount {
         self.settings.partitions
     }
 
@@ -235,7 +235,7 @@ impl Region {
 
     /// Whether every group has applied again what it had applied when this node started.
     #[must_use]
-    pub fn is_recovered(&self) -> bool {
+    pub(crate) fn is_recovered(&self) -> bool {
         let global = self.global.iter().flat_map(|global| global.replicas()).map(Replica::group);
         self.partitions.iter().map(|partition| &partition.group).chain(global).all(Group::is_recovered)
     }
@@ -275,13 +275,13 @@ impl Region {
 
     /// A node's number and the address of its public API, for clients.
     #[must_use]
-    pub fn leader_node(&self, node_id: u64) -> LeaderNode {
+    pub(crate) fn leader_node(&self, node_id: u64) -> LeaderNode {
         LeaderNode { node_id, api: self.peers.node(node_id).map(|node| node.api).unwrap_or_default() }
     }
 
     /// The nodes of another region that are members of a partition's global group.
     #[must_use]
-    pub fn region_members(&self, partition: PartitionId, region: &RegionName) -> Vec<u64> {
+    pub(crate) fn region_members(&self, partition: PartitionId, region: &RegionName) -> Vec<u64> {
         let members =
             self.global().and_then(|global| global.replica(partition)).map(|replica| replica.group().members());
         let nodes = members.map(|members| members.nodes).unwrap_or_default();
@@ -299,7 +299,7 @@ impl Region {
     ///
     /// # Errors
     /// When this node does not lead, or no majority answers. Nothing was done.
-    pub async fn latest_position(&self, partition: PartitionId, until: Monotonic) -> Result<u64, Failure> {
+    pub(crate) async fn latest_position(&self, partition: PartitionId, until: Monotonic) -> Result<u64, Failure> {
         let partition = self.partitions.by_id(partition)?;
         let _leader = partition.wait_for_leader(until).await?;
         partition.group.confirm_read().await.map_err(from_propose_error)?;
@@ -310,7 +310,12 @@ impl Region {
     ///
     /// # Errors
     /// When it has not at `until`, or the partition has stopped here.
-    pub async fn wait_applied(&self, partition: PartitionId, position: u64, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn wait_applied(
+        &self,
+        partition: PartitionId,
+        position: u64,
+        until: Monotonic,
+    ) -> Result<(), Failure> {
         let partition = self.partitions.by_id(partition)?;
         partition.check_running()?;
         let (applied, group) = (&partition.slot.watchers.applied, &partition.group);
@@ -328,13 +333,13 @@ impl Region {
 
     /// The partition of a key.
     #[must_use]
-    pub fn partition_of(&self, key: &RecordKey) -> PartitionId {
+    pub(crate) fn partition_of(&self, key: &RecordKey) -> PartitionId {
         self.partitions.id_of(key)
     }
 
     /// Whether a region acts for a home that may have registered a key, as this node has applied it.
     #[must_use]
-    pub fn may_register_in(&self, key: Option<&RecordKey>, partition: PartitionId, region: &RegionName) -> bool {
+    pub(crate) fn may_register_in(&self, key: Option<&RecordKey>, partition: PartitionId, region: &RegionName) -> bool {
         let homes = self.global().and_then(|global| global.replica(partition)).map(|replica| replica.group().homes());
         key.is_some_and(|key| key.time_ms().is_none())
             && homes.is_some_and(|homes| homes.values().any(|home| home.acting == *region && home.voting.is_some()))

@@ -56,7 +56,7 @@ impl Region {
 
     /// Lists and watches of a tenant's keys.
     #[must_use]
-    pub const fn key_queries(&self) -> KeyQueries<'_> {
+    pub(crate) const fn key_queries(&self) -> KeyQueries<'_> {
         KeyQueries { region: self }
     }
 
@@ -68,7 +68,7 @@ impl Region {
 
     /// Backups of this node.
     #[must_use]
-    pub const fn backups(&self) -> Backups<'_> {
+    pub(crate) const fn backups(&self) -> Backups<'_> {
         Backups { region: self }
     }
 
@@ -104,19 +104,19 @@ impl Region {
 
     /// The regions of the cluster.
     #[must_use]
-    pub const fn registry(&self) -> RegionRegistry<'_> {
+    pub(crate) const fn registry(&self) -> RegionRegistry<'_> {
         RegionRegistry { region: self }
     }
 
     /// The gauges of this node.
     #[must_use]
-    pub const fn gauges(&self) -> NodeGauges<'_> {
+    pub(crate) const fn gauges(&self) -> NodeGauges<'_> {
         NodeGauges { region: self }
     }
 
     /// The way from a single region to several.
     #[must_use]
-    pub const fn expansion(&self) -> Expansion<'_> {
+    pub(crate) const fn expansion(&self) -> Expansion<'_> {
         Expansion { region: self }
     }
 

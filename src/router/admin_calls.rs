@@ -19,7 +19,7 @@ use crate::storage::codec::cluster_config::signature_to;
 
 /// Adds a new cluster key and makes it the current one.
 #[derive(Clone, Debug)]
-pub struct RotateCall {
+pub(crate) struct RotateCall {
     /// Who rotates the key, and why.
     pub signature: Signature,
     /// Whether to rotate even if running grants may have tokens of the key that is removed.
@@ -28,11 +28,11 @@ pub struct RotateCall {
 
 /// Accepts a clock that jumped ahead: log time of a partition follows its leader's clock again.
 #[derive(Clone, Debug)]
-pub struct AcceptClockCall(pub PartitionId, pub Signature);
+pub(crate) struct AcceptClockCall(pub PartitionId, pub Signature);
 
 /// Queries a position of a partition's log, up to which everything is applied that was answered before the call.
 #[derive(Clone, Copy, Debug)]
-pub struct PositionCall(pub PartitionId);
+pub(crate) struct PositionCall(pub PartitionId);
 
 pub(super) fn operator_message(what: What) -> ForwardCall {
     let call = Some(holdfast_client::proto::v1::SessionCall::default());
@@ -116,7 +116,7 @@ impl Router {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether that is definite.
-    pub async fn rotate_cluster_key(&self, signature: Signature, end_running: bool) -> Result<u32, CallError> {
+    pub(crate) async fn rotate_cluster_key(&self, signature: Signature, end_running: bool) -> Result<u32, CallError> {
         let call = RotateCall { signature, end_running };
         self.route(&call, call_deadline(clock::monotonic(), None, Duration::ZERO)).await
     }
@@ -125,7 +125,7 @@ impl Router {
     ///
     /// # Errors
     /// If a partition has no outcome. A repeated call continues with the rest.
-    pub async fn accept_clock(&self, signature: &Signature) -> Result<Vec<LogTime>, CallError> {
+    pub(crate) async fn accept_clock(&self, signature: &Signature) -> Result<Vec<LogTime>, CallError> {
         let until = call_deadline(clock::monotonic(), None, Duration::ZERO);
         let mut accepted = Vec::new();
         for partition in self.region().partition_count().all() {
@@ -139,7 +139,7 @@ impl Router {
     ///
     /// # Errors
     /// If a partition has no leader that a majority confirms, or this node is behind. Nothing was done.
-    pub async fn catch_up(&self) -> Result<Vec<u64>, CallError> {
+    pub(crate) async fn catch_up(&self) -> Result<Vec<u64>, CallError> {
         let until = call_deadline(clock::monotonic(), None, Duration::ZERO);
         let mut positions = Vec::new();
         for partition in self.region().partition_count().all() {
@@ -154,7 +154,7 @@ impl Router {
     ///
     /// # Errors
     /// As for [`Self::catch_up`].
-    pub async fn catch_up_partition(&self, partition: PartitionId, until: Monotonic) -> Result<u64, CallError> {
+    pub(crate) async fn catch_up_partition(&self, partition: PartitionId, until: Monotonic) -> Result<u64, CallError> {
         let position = self.route(&PositionCall(partition), until).await?;
         let applied = self.region().wait_applied(partition, position, until).await;
         applied.map_err(|failure| self.call_error(partition, failure, None))?;

@@ -32,7 +32,7 @@ use crate::storage::codec::pb::RegisteredRegion;
 const FIRST_REPLY_PERIOD: Duration = Duration::from_millis(20);
 
 /// This node as a member of its region. The peer service uses it to reply before the groups have started.
-pub struct Cluster {
+pub(crate) struct Cluster {
     peers: Arc<Peers>,
     has_raft_state: bool,
     /// Whether the data directory had the permission to create the cluster when this node started.
@@ -49,7 +49,7 @@ pub struct Cluster {
 
 /// A membership change of one group, or a transfer of its leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// Adds a node as a learner, or updates the address of a member.
     AddLearner(v1::Node),
     /// Changes the voters.
@@ -62,7 +62,7 @@ pub enum Change {
 
 /// A change of voters in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VoterChange {
+pub(crate) struct VoterChange {
     /// The node that becomes a voter.
     pub promote: Option<u64>,
     /// The node that is removed.
@@ -73,7 +73,7 @@ pub struct VoterChange {
 
 /// Why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
+pub(crate) enum ChangeError {
     /// Nothing was changed: this node does not lead the group.
     #[error("this node does not lead the partition (leader: {leader:?})")]
     NotLeader {
@@ -102,7 +102,7 @@ impl From<ProposeError> for ChangeError {
 impl Change {
     /// Reads a change from a request of another node. `None` if the request has none that this version knows.
     #[must_use]
-    pub fn parse(request: v1::ChangeMembersRequest) -> Option<(GroupId, Self)> {
+    pub(crate) fn parse(request: v1::ChangeMembersRequest) -> Option<(GroupId, Self)> {
         let group = GroupId(u16::try_from(request.partition).ok()?);
         let change = match request.change? {
             Wire::AddLearner(node) => Self::AddLearner(node),
@@ -122,7 +122,7 @@ impl Change {
 
     /// The request to the leader of the group.
     #[must_use]
-    pub fn request(&self, group: GroupId) -> v1::ChangeMembersRequest {
+    pub(crate) fn request(&self, group: GroupId) -> v1::ChangeMembersRequest {
         let change = match self {
             Self::AddLearner(node) => Wire::AddLearner(node.clone()),
             Self::Transfer(node_id) => Wire::TransferToNodeId(*node_id),
@@ -147,7 +147,7 @@ pub(super) fn nonzero_id(node_id: u64) -> Option<u64> {
 impl Cluster {
     /// Creates the value before the groups have started. `made` says whether the data directory has Raft state.
     #[must_use]
-    pub fn new(peers: Arc<Peers>, made: bool) -> Arc<Self> {
+    pub(crate) fn new(peers: Arc<Peers>, made: bool) -> Arc<Self> {
         let (region, stopping, changing) = (OnceLock::new(), AtomicBool::new(false), Mutex::new(()));
         let recorded_version = AtomicU32::new(ClusterVersion::FIRST.0);
         Arc::new(Self {
@@ -168,38 +168,38 @@ impl Cluster {
     }
 
     /// Adds the groups, once they have started.
-    pub fn set_region(&self, region: &Arc<Region>) {
+    pub(crate) fn set_region(&self, region: &Arc<Region>) {
         // Called once, by the node that created this value.
         let _ = self.region.set(Arc::downgrade(region));
     }
 
     /// The time since this node began to start.
     #[must_use]
-    pub fn uptime(&self) -> Duration {
+    pub(crate) fn uptime(&self) -> Duration {
         clock::monotonic().since(self.started)
     }
 
     /// The connections to other nodes.
     #[must_use]
-    pub fn peers(&self) -> &Arc<Peers> {
+    pub(crate) fn peers(&self) -> &Arc<Peers> {
         &self.peers
     }
 
     /// The region module of this node, once its groups have started.
     #[must_use]
-    pub fn region(&self) -> Option<Arc<Region>> {
+    pub(crate) fn region(&self) -> Option<Arc<Region>> {
         self.region.get()?.upgrade()
     }
 
     /// The regional group of a partition, once it has started.
     #[must_use]
-    pub fn group(&self, partition: u32) -> Option<Group> {
+    pub(crate) fn group(&self, partition: u32) -> Option<Group> {
         self.region()?.group(PartitionId(u16::try_from(partition).ok()?)).cloned()
     }
 
     /// A regional or global group of this node, by group number.
     #[must_use]
-    pub fn any_group(&self, number: u32) -> Option<Group> {
+    pub(crate) fn any_group(&self, number: u32) -> Option<Group> {
         let id = GroupId(u16::try_from(number).ok()?);
         if !id.is_global() {
             return self.group(number);
@@ -209,37 +209,37 @@ impl Cluster {
     }
 
     /// Sets the active version that is recorded in the data directory.
-    pub fn set_recorded_version(&self, version: ClusterVersion) {
+    pub(crate) fn set_recorded_version(&self, version: ClusterVersion) {
         self.recorded_version.store(version.0, Ordering::Relaxed);
     }
 
     /// The active version that is recorded in the data directory, so that no program that lacks it opens the directory.
     #[must_use]
-    pub fn recorded_version(&self) -> ClusterVersion {
+    pub(crate) fn recorded_version(&self) -> ClusterVersion {
         ClusterVersion(self.recorded_version.load(Ordering::Relaxed))
     }
 
     /// Marks this node as stopping, so that no group is transferred to it.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Whether this node is stopping and takes over no groups.
     #[must_use]
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Whether this node is a member of a created cluster, according to its data directory and its groups.
     #[must_use]
-    pub fn is_created(&self) -> bool {
+    pub(crate) fn is_created(&self) -> bool {
         let has_state = |group: &Group| group.leader().term > 0 || !group.members().nodes.is_empty();
         self.has_raft_state || self.region().is_some_and(|region| region.groups().any(has_state))
     }
 
     /// The identity and state of this node, for any node that asks.
     #[must_use]
-    pub fn hello(&self) -> v1::HelloReply {
+    pub(crate) fn hello(&self) -> v1::HelloReply {
         let (facts, active) = (self.peers.facts(), self.recorded_version());
         let (members, global_members) = (self.region_nodes(), self.global_nodes());
         let node_ids: BTreeSet<u64> = members.iter().chain(&global_members).map(|node| node.node_id).collect();
@@ -290,20 +290,20 @@ impl Cluster {
 
     /// The members of the first regional group, as this node has applied them.
     #[must_use]
-    pub fn region_nodes(&self) -> Vec<v1::Node> {
+    pub(crate) fn region_nodes(&self) -> Vec<v1::Node> {
         let members = self.group(0).map(|group| group.members()).unwrap_or_default();
         members.nodes.iter().map(|(node_id, at)| at.node(*node_id)).collect()
     }
 
     /// The members of the first global group, as this node has applied them.
     #[must_use]
-    pub fn global_nodes(&self) -> Vec<v1::Node> {
+    pub(crate) fn global_nodes(&self) -> Vec<v1::Node> {
         let members = self.any_group(u32::from(GroupId::global(PartitionId(0)).0)).map(|group| group.members());
         members.unwrap_or_default().nodes.iter().map(|(node_id, at)| at.node(*node_id)).collect()
     }
 
     /// Changes a group that this node leads, at the request of another node.
-    pub async fn handle_change(&self, request: v1::ChangeMembersRequest) -> v1::ChangeMembersReply {
+    pub(crate) async fn handle_change(&self, request: v1::ChangeMembersRequest) -> v1::ChangeMembersReply {
         let outcome = match Change::parse(request) {
             None => Outcome::Refused("the request has no change that this version of the node knows".to_owned()),
             Some((group, change)) => match self.change_led_group(group, &change).await {
@@ -319,7 +319,7 @@ impl Cluster {
     }
 
     /// Adds a node that asks to join.
-    pub async fn handle_join(self: &Arc<Self>, request: v1::JoinRequest) -> v1::JoinReply {
+    pub(crate) async fn handle_join(self: &Arc<Self>, request: v1::JoinRequest) -> v1::JoinReply {
         let taken = self.add_node(&request.node.unwrap_or_default()).await;
         v1::JoinReply { refused: taken.err().map(|error| error.to_string()).unwrap_or_default() }
     }
@@ -328,7 +328,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If this node does not lead the group, a check refuses, or the change is not committed.
-    pub async fn change_led_group(&self, id: GroupId, change: &Change) -> Result<(), ChangeError> {
+    pub(crate) async fn change_led_group(&self, id: GroupId, change: &Change) -> Result<(), ChangeError> {
         let partition = id.partition();
         let Some(group) = self.any_group(u32::from(id.0)) else {
             return Err(ChangeError::NotLeader { leader: None });

@@ -26,11 +26,11 @@ pub struct ConfigChangeCall(pub ConfigCommand);
 
 /// Queries the current position of the first partition's log, at which all earlier decisions are applied.
 #[derive(Clone, Copy, Debug)]
-pub struct ConfigPositionCall;
+pub(crate) struct ConfigPositionCall;
 
 /// Adds a report to the traffic of the current day.
 #[derive(Clone, Debug)]
-pub struct TrafficCall(pub Arc<Report>);
+pub(crate) struct TrafficCall(pub Arc<Report>);
 
 impl Call for ConfigChangeCall {
     type Answer = ConfigReply;
@@ -111,7 +111,7 @@ impl Router {
     ///
     /// # Errors
     /// If there is no outcome. The report can be sent again in any case.
-    pub async fn report_traffic(&self, report: Report) -> Result<(), CallError> {
+    pub(crate) async fn report_traffic(&self, report: Report) -> Result<(), CallError> {
         self.route(&TrafficCall(Arc::new(report)), call_deadline(clock::monotonic(), None, Duration::ZERO)).await
     }
 
@@ -120,7 +120,7 @@ impl Router {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether that is definite.
-    pub async fn change_config(&self, command: ConfigCommand) -> Result<(ConfigReply, bool), CallError> {
+    pub(crate) async fn change_config(&self, command: ConfigCommand) -> Result<(ConfigReply, bool), CallError> {
         let until = call_deadline(clock::monotonic(), None, Duration::ZERO);
         let reply = self.route(&ConfigChangeCall(command), until).await?;
         // The change is committed, so the call succeeds even if this node is behind.
@@ -135,7 +135,7 @@ impl Router {
     ///
     /// # Errors
     /// If the current position cannot be read, or applying takes too long. Nothing was done.
-    pub async fn catch_up_config(&self, until: Monotonic) -> Result<(), CallError> {
+    pub(crate) async fn catch_up_config(&self, until: Monotonic) -> Result<(), CallError> {
         // Routed directly, since this call has no key whose tenant would have to be checked.
         let position = Box::pin(self.route(&ConfigPositionCall, until)).await?;
         let applied = self.region.config().wait_applied(position, until).await;
@@ -147,7 +147,7 @@ impl Router {
     ///
     /// # Errors
     /// If the tenant does not exist, or that cannot be determined.
-    pub async fn require_tenant(&self, tenant: &TenantId, until: Monotonic) -> Result<(), CallError> {
+    pub(crate) async fn require_tenant(&self, tenant: &TenantId, until: Monotonic) -> Result<(), CallError> {
         if self.region.config().knows_tenant(tenant) {
             return Ok(());
         }

@@ -19,7 +19,7 @@ const MAX_SCAN_KEYS: usize = 1_000;
 
 /// A page of keys.
 #[derive(Debug)]
-pub struct KeyPage {
+pub(crate) struct KeyPage {
     /// The keys.
     pub keys: Vec<KeySummary>,
     /// The partition and the key after which the list continues. `None` for the last page.
@@ -31,7 +31,11 @@ impl Router {
     ///
     /// # Errors
     /// As [`Router::list_keys`].
-    pub async fn summarize_keys(&self, keys: Vec<RecordKey>, until: Monotonic) -> Result<Vec<KeySummary>, CallError> {
+    pub(crate) async fn summarize_keys(
+        &self,
+        keys: Vec<RecordKey>,
+        until: Monotonic,
+    ) -> Result<Vec<KeySummary>, CallError> {
         let partitions: BTreeSet<_> = keys.iter().map(|key| Subject::Key(key).partition(self.region())).collect();
         try_join_all(partitions.into_iter().map(|partition| self.catch_up_partition(partition, until))).await?;
         self.region().key_queries().summarize(keys, until).await.map_err(|failure| CallError { failure, leader: None })
@@ -41,7 +45,12 @@ impl Router {
     ///
     /// # Errors
     /// If a partition has no leader that a majority confirms, or this node is behind or overloaded.
-    pub async fn list_keys(&self, mut scan: KeyScan, limit: usize, until: Monotonic) -> Result<KeyPage, CallError> {
+    pub(crate) async fn list_keys(
+        &self,
+        mut scan: KeyScan,
+        limit: usize,
+        until: Monotonic,
+    ) -> Result<KeyPage, CallError> {
         // While other lists take turns with this one, a short page is better than none.
         let now = clock::monotonic();
         let half_time = now.plus(until.since(now) / 2);

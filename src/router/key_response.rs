@@ -6,7 +6,7 @@ use holdfast_client::proto::v1::session_answer::Answer;
 use crate::base::telemetry::metrics::{Method, Outcome, Retry};
 
 /// The response of a call on a key, as its client receives it.
-pub trait KeyResponse: Send {
+pub(crate) trait KeyResponse: Send {
     /// The method under which the call is counted.
     const METHOD: Method;
 

@@ -29,7 +29,7 @@ const MAX_CONCURRENT_CHANGES: usize = 16;
 
 /// The state of one member of the region over all groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub(crate) struct Member {
     /// Its node number.
     pub node_id: u64,
     /// The address of its public API.
@@ -51,7 +51,7 @@ pub struct Member {
 
 impl Cluster {
     /// The members, from this node's groups. Their replication progress is queried from the leaders.
-    pub async fn members(&self) -> Vec<Member> {
+    pub(crate) async fn members(&self) -> Vec<Member> {
         let groups: Vec<(Membership, Leadership)> = match self.region() {
             None => Vec::new(),
             Some(region) => region.groups().map(|group| (group.members(), group.leader())).collect(),
@@ -84,7 +84,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Why one of the groups has not added it yet. A repeated call continues with the rest.
-    pub async fn add_node(self: &Arc<Self>, node: &v1::Node) -> Result<(), ChangeError> {
+    pub(crate) async fn add_node(self: &Arc<Self>, node: &v1::Node) -> Result<(), ChangeError> {
         if node.node_id == 0 || node.peer.is_empty() || node.disk.is_empty() {
             let why = "the join request lacks the node number, the address or the name of the data directory";
             return Err(ChangeError::Refused(why.to_owned()));
@@ -111,7 +111,11 @@ impl Cluster {
     /// # Errors
     /// Why the change failed. If a check refuses, no group was changed; otherwise a repeated call continues with the
     /// rest.
-    pub async fn change_voters(self: &Arc<Self>, promote: Option<u64>, remove: Option<u64>) -> Result<(), ChangeError> {
+    pub(crate) async fn change_voters(
+        self: &Arc<Self>,
+        promote: Option<u64>,
+        remove: Option<u64>,
+    ) -> Result<(), ChangeError> {
         if promote == remove {
             let why = match promote {
                 None => "name a node to promote, one to remove, or both".to_owned(),
@@ -140,7 +144,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Why one group was not transferred. Others may have been.
-    pub async fn transfer(
+    pub(crate) async fn transfer(
         self: &Arc<Self>,
         partition: Option<PartitionId>,
         to: u64,
@@ -156,7 +160,10 @@ impl Cluster {
     ///
     /// # Errors
     /// If one of the groups has stopped.
-    pub async fn snapshot(&self, partition: Option<PartitionId>) -> Result<Vec<(PartitionId, u64)>, ChangeError> {
+    pub(crate) async fn snapshot(
+        &self,
+        partition: Option<PartitionId>,
+    ) -> Result<Vec<(PartitionId, u64)>, ChangeError> {
         let mut taken = Vec::new();
         for group in self.selected_groups(partition)? {
             taken.push((group.partition(), group.snapshot().await?));

@@ -7,20 +7,20 @@
 //!
 //! What a call does is in `region`.
 
-pub mod admin_calls;
+pub(crate) mod admin_calls;
 pub mod call;
 mod call_metrics;
-pub mod cluster;
+pub(crate) mod cluster;
 pub mod config_calls;
-pub mod key_lists;
-pub mod key_response;
+pub(crate) mod key_lists;
+pub(crate) mod key_response;
 mod leader_search;
-pub mod membership_changes;
-pub mod node_versions;
+pub(crate) mod membership_changes;
+pub(crate) mod node_versions;
 pub mod protection;
 pub(crate) mod proto_convert;
 pub(crate) mod quorum_rules;
-pub mod region_membership;
+pub(crate) mod region_membership;
 mod remote_region;
 #[cfg(test)]
 mod tests;
@@ -57,7 +57,7 @@ const REROUTE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves calls on any key, on whatever node or region. Cheap to clone.
 #[derive(Clone)]
-pub struct Router {
+pub(crate) struct Router {
     region: Arc<Region>,
     peers: Arc<Peers>,
     streams: Arc<PeerStreams>,
@@ -89,7 +89,7 @@ enum SearchResult<A> {
 /// The deadline of a call: the caller's timeout, limited by that of the node, which is also the default. `wait` is how
 /// long the call itself waits for a running attempt, and extends the limit.
 #[must_use]
-pub fn call_deadline(received: Monotonic, timeout: Option<Duration>, wait: Duration) -> Monotonic {
+pub(crate) fn call_deadline(received: Monotonic, timeout: Option<Duration>, wait: Duration) -> Monotonic {
     let bound = Duration::from_millis(limits::CALL_TIMEOUT_MS).saturating_add(wait);
     received.plus(timeout.map_or(bound, |timeout| timeout.min(bound)))
 }
@@ -97,7 +97,7 @@ pub fn call_deadline(received: Monotonic, timeout: Option<Duration>, wait: Durat
 impl Router {
     /// Creates the router of a node.
     #[must_use]
-    pub fn new(region: Arc<Region>, peers: Arc<Peers>) -> Self {
+    pub(crate) fn new(region: Arc<Region>, peers: Arc<Peers>) -> Self {
         let waiting_budget = Arc::new(Semaphore::new(limits::MAX_FORWARDING_BYTES));
         let streams = Arc::new(PeerStreams::new(Arc::clone(&peers)));
         Self { region, peers, streams, silent_regions: Arc::default(), waiting_budget }
@@ -105,7 +105,7 @@ impl Router {
 
     /// The region module of this node.
     #[must_use]
-    pub fn region(&self) -> &Arc<Region> {
+    pub(crate) fn region(&self) -> &Arc<Region> {
         &self.region
     }
 
@@ -113,7 +113,11 @@ impl Router {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether that is definite, and which node leads.
-    pub async fn call<C: Call<Answer: KeyResponse>>(&self, call: &C, until: Monotonic) -> Result<C::Answer, CallError> {
+    pub(crate) async fn call<C: Call<Answer: KeyResponse>>(
+        &self,
+        call: &C,
+        until: Monotonic,
+    ) -> Result<C::Answer, CallError> {
         let begun = clock::monotonic();
         let (span, context) = Span::entry(C::Answer::METHOD.as_str(), TraceContext::current());
         let answering = pin!(async {
@@ -325,7 +329,11 @@ impl Router {
 ///
 /// # Errors
 /// If there is no outcome. The failure says whether that is definite.
-pub async fn serve_forwarded<C: Call>(region: &Region, call: &C, until: Monotonic) -> Result<C::Answer, CallError> {
+pub(crate) async fn serve_forwarded<C: Call>(
+    region: &Region,
+    call: &C,
+    until: Monotonic,
+) -> Result<C::Answer, CallError> {
     let begun = clock::monotonic();
     let span = Span::child("serve", SpanKind::Server);
     let serving = pin!(call.serve(region, until));

@@ -8,7 +8,7 @@ use crate::rules::cluster_config::version::ClusterVersion;
 
 /// What a node reports about its program.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeVersion {
+pub(crate) struct NodeVersion {
     /// The node's number.
     pub node_id: u64,
     /// Its region.
@@ -19,7 +19,7 @@ pub struct NodeVersion {
 
 /// The program of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProgramVersions {
+pub(crate) struct ProgramVersions {
     /// Its version, as `holdfast --version` prints it. Empty for programs from before cluster versions.
     pub name: String,
     /// The newest cluster version that it knows.
@@ -38,7 +38,7 @@ impl ProgramVersions {
 
 impl Cluster {
     /// Asks every node of all regions for its versions.
-    pub async fn node_versions(&self) -> Vec<NodeVersion> {
+    pub(crate) async fn node_versions(&self) -> Vec<NodeVersion> {
         let nodes = self.region_nodes().into_iter().chain(self.global_nodes());
         let regions: BTreeMap<u64, String> = nodes.map(|node| (node.node_id, node.region)).collect();
         let mut hellos = self.query_nodes(&regions.keys().copied().collect()).await;
@@ -54,7 +54,7 @@ impl Cluster {
 ///
 /// # Errors
 /// The nodes that do not know it or did not reply, and what to do.
-pub fn check_known(nodes: &[NodeVersion], version: ClusterVersion) -> Result<(), String> {
+pub(crate) fn check_known(nodes: &[NodeVersion], version: ClusterVersion) -> Result<(), String> {
     let list = |of: &dyn Fn(&NodeVersion) -> bool| {
         let named = nodes.iter().filter(|node| of(node)).map(|node| node.node_id.to_string());
         named.collect::<Vec<_>>().join(", ")

@@ -19,7 +19,7 @@ use crate::storage::codec::payload::{KeyRewrite, rewrites_to};
 
 /// Replaces payloads in a group.
 #[derive(Clone, Debug)]
-pub struct RewriteCall(pub GroupId, pub Vec<KeyRewrite>);
+pub(crate) struct RewriteCall(pub GroupId, pub Vec<KeyRewrite>);
 
 impl Call for RewriteCall {
     type Answer = ();
@@ -51,14 +51,14 @@ impl Router {
     ///
     /// # Errors
     /// If there is no outcome. The call can be repeated in any case.
-    pub async fn rewrite(&self, call: &RewriteCall) -> Result<(), CallError> {
+    pub(crate) async fn rewrite(&self, call: &RewriteCall) -> Result<(), CallError> {
         self.route(call, call_deadline(clock::monotonic(), None, Duration::ZERO)).await
     }
 }
 
 /// A node of any region, with its report.
 #[derive(Clone, Debug)]
-pub struct NodeProtection {
+pub(crate) struct NodeProtection {
     /// The node's number.
     pub node_id: u64,
     /// Its region.
@@ -70,7 +70,7 @@ pub struct NodeProtection {
 impl NodeProtection {
     /// What the node is known to have done.
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         let ProtectionReport { rewritten_round, scrubbed_round, .. } = self.report.unwrap_or_default();
         Progress { rewritten_round, scrubbed_round }
     }
@@ -78,7 +78,7 @@ impl NodeProtection {
 
 impl Cluster {
     /// Asks every node of all regions for its report.
-    pub async fn protection_reports(&self) -> Vec<NodeProtection> {
+    pub(crate) async fn protection_reports(&self) -> Vec<NodeProtection> {
         let nodes = self.region_nodes().into_iter().chain(self.global_nodes());
         let mut regions: BTreeMap<u64, String> = nodes.map(|node| (node.node_id, node.region)).collect();
         let hellos = self.query_nodes(&regions.keys().copied().collect()).await;

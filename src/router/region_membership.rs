@@ -20,7 +20,7 @@ use crate::rules::multi_region::electorate::Voting;
 
 /// The removal of all nodes of a region from a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RegionRemoval {
+pub(crate) struct RegionRemoval {
     /// The region.
     pub region: RegionName,
     /// Only checks whether the removal is possible now.
@@ -226,7 +226,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Why it is no voter yet, or which group waits for other voters. A repeated call continues with the rest.
-    pub async fn become_global_voter(self: &Arc<Self>) -> Result<(), ChangeError> {
+    pub(crate) async fn become_global_voter(self: &Arc<Self>) -> Result<(), ChangeError> {
         let change = VoterChange { promote: Some(self.peers().me().node_id), remove: None, check_only: false };
         self.change_global_groups(&[Change::Voters(change)]).await?;
         let Some(region) = self.region() else { return Err(super::membership_changes::still_starting()) };
@@ -247,7 +247,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Why not, and what to do.
-    pub async fn check_region_removal(self: &Arc<Self>, region: &RegionName) -> Result<(), ChangeError> {
+    pub(crate) async fn check_region_removal(self: &Arc<Self>, region: &RegionName) -> Result<(), ChangeError> {
         let regions = self.region().map(|here| here.registry().regions()).unwrap_or_default();
         if let Some(known) = regions.get(region) {
             check_local_replicated(region, known, &self.unreplicated_local_of(region).await)
@@ -275,7 +275,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Why one of the groups has not removed them. A repeated call continues with the rest.
-    pub async fn remove_region(self: &Arc<Self>, region: &RegionName) -> Result<(), ChangeError> {
+    pub(crate) async fn remove_region(self: &Arc<Self>, region: &RegionName) -> Result<(), ChangeError> {
         let change = RegionRemoval { region: region.clone(), check_only: false };
         let Some(here) = self.region() else { return Err(super::membership_changes::still_starting()) };
         let leaves = |group: &Group| {

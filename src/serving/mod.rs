@@ -3,5 +3,5 @@
 pub mod api;
 pub mod console;
 pub mod gateway;
-pub mod issuers;
-pub mod server;
+pub(crate) mod issuers;
+pub(crate) mod server;

@@ -24,7 +24,7 @@ pub async fn beat(period: Duration) -> Duration {
 
 /// The time until the next multiple of `period`: never zero, and at most `period`.
 #[must_use]
-pub fn until_beat(period: Duration) -> Duration {
+pub(crate) fn until_beat(period: Duration) -> Duration {
     pause_at(clock::wall_since_epoch(), period)
 }
 

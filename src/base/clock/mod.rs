@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-pub use self::beat::{BEAT, beat, until_beat};
+pub(crate) use self::beat::until_beat;
+pub use self::beat::{BEAT, beat};
 pub use self::pacer::Pacer;
 use crate::base::platform;
 
@@ -67,7 +68,11 @@ fn read(clock: rustix::time::ClockId) -> Duration {
 
 /// Calls `find` now and after every notification until it returns a value, at the latest at `deadline`. Some changes
 /// come without a notification, so it is also called twice a second.
-pub async fn wait_until<T>(notify: &Notify, deadline: Monotonic, mut find: impl FnMut() -> Option<T>) -> Option<T> {
+pub(crate) async fn wait_until<T>(
+    notify: &Notify,
+    deadline: Monotonic,
+    mut find: impl FnMut() -> Option<T>,
+) -> Option<T> {
     loop {
         let mut notified = std::pin::pin!(notify.notified());
         // Registered before the state is read, so that no change in between is missed.
@@ -94,6 +99,6 @@ pub fn wall_unix_ms() -> u64 {
 /// The wall clock with its full precision.
 #[must_use]
 #[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the only place that reads the wall clock")]
-pub fn wall_since_epoch() -> Duration {
+pub(crate) fn wall_since_epoch() -> Duration {
     std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

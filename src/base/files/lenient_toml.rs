@@ -13,7 +13,7 @@ const MAX_ERRORS: usize = 50;
 
 /// Result of parsing a file with errors.
 #[derive(Debug, PartialEq, Eq)]
-pub struct LenientParse<T> {
+pub(crate) struct LenientParse<T> {
     /// The value of the file without the invalid parts. `None` if they cannot be omitted.
     pub value: Option<T>,
     /// Indexes of the list items that were omitted, in the order of removal. Each index counts without the items that
@@ -32,7 +32,7 @@ enum Omitted {
 }
 
 /// Parses a TOML text, and continues after each error without the invalid part.
-pub fn parse<'t, T: Deserialize<'t>>(text: &'t str) -> LenientParse<T> {
+pub(crate) fn parse<'t, T: Deserialize<'t>>(text: &'t str) -> LenientParse<T> {
     let (mut table, errors) = DeTable::parse_recoverable(text);
     let mut mistakes: Vec<_> = errors.iter().take(MAX_ERRORS).map(|error| toml_error(text, error)).collect();
     let (mut fields, mut left_out) = (Vec::new(), Vec::new());

@@ -5,7 +5,7 @@ use crate::base::ids::with_suggestion;
 
 /// Returns the line of an error in `text`, from 1, and what is wrong there.
 #[must_use]
-pub fn toml_error(text: &str, error: &toml::de::Error) -> (usize, String) {
+pub(crate) fn toml_error(text: &str, error: &toml::de::Error) -> (usize, String) {
     let before = text.bytes().take(error.span().map_or(0, |span| span.start));
     let index = before.filter(|byte| *byte == b'\n').count();
     let lookalike = text.lines().nth(index).and_then(find_lookalike);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// What a process may use of its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Machine {
+pub(crate) struct Machine {
     /// The cores, within the affinity of the process and the quota of its cgroup.
     pub cores: u64,
     /// The memory.
@@ -14,7 +14,7 @@ pub struct Machine {
 
 /// The memory of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Memory {
+pub(crate) enum Memory {
     /// Its cgroup, or one above it, has this limit in bytes.
     Limited(u64),
     /// It has no limit, and shares this many bytes with all other processes.
@@ -26,7 +26,7 @@ pub enum Memory {
 impl Machine {
     /// The real machine of this process.
     #[must_use]
-    pub fn detect() -> Self {
+    pub(crate) fn detect() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         Self { cores, memory: read_memory(Path::new("/")).unwrap_or(Memory::Unknown) }
     }

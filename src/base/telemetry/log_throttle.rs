@@ -6,7 +6,7 @@ use crate::base::clock::{Monotonic, monotonic};
 
 /// Counts a repeated event, which is logged at most once in a period.
 #[derive(Debug)]
-pub struct LogThrottle {
+pub(crate) struct LogThrottle {
     period: Duration,
     count: u64,
     logged_at: Option<Monotonic>,
@@ -15,12 +15,12 @@ pub struct LogThrottle {
 impl LogThrottle {
     /// `period` is the shortest time between two messages.
     #[must_use]
-    pub const fn new(period: Duration) -> Self {
+    pub(crate) const fn new(period: Duration) -> Self {
         Self { period, count: 0, logged_at: None }
     }
 
     /// Counts an event. If a message is due, returns the number of events since the last one.
-    pub fn count(&mut self) -> Option<u64> {
+    pub(crate) fn count(&mut self) -> Option<u64> {
         self.count = self.count.saturating_add(1);
         let now = monotonic();
         if self.logged_at.is_some_and(|at| now.since(at) < self.period) {

@@ -4,7 +4,7 @@
 mod log_targets;
 mod log_throttle;
 pub mod metrics;
-pub mod traces;
+pub(crate) mod traces;
 
 use std::fmt;
 use std::io::IsTerminal as _;
@@ -14,7 +14,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 
-pub use self::log_throttle::LogThrottle;
+pub(crate) use self::log_throttle::LogThrottle;
 
 /// The thread that writes the log. Dropping the guard waits for the remaining lines.
 static LOG_WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
@@ -33,13 +33,13 @@ pub fn set_commit(commit: &'static str) {
 
 /// The git commit that the process was built from, or `unknown`.
 #[must_use]
-pub fn commit() -> &'static str {
+pub(crate) fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or("unknown")
 }
 
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// For people: one line for each event.
     #[default]
     Text,
@@ -49,11 +49,11 @@ pub enum LogFormat {
 
 impl LogFormat {
     /// Every format, in the order of the documentation.
-    pub const ALL: [Self; 2] = [Self::Text, Self::Json];
+    pub(crate) const ALL: [Self; 2] = [Self::Text, Self::Json];
 
     /// Name of the format in settings.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Text => "text",
             Self::Json => "json",
@@ -78,7 +78,7 @@ impl FromStr for LogFormat {
 
 /// Why logging cannot be set up.
 #[derive(Debug, thiserror::Error)]
-pub enum LogError {
+pub(crate) enum LogError {
     /// The format does not exist.
     #[error("{got:?} is not a log format: use text or json")]
     Format {
@@ -100,7 +100,7 @@ pub enum LogError {
 
 /// A parsed filter: selects the logged events by module and level.
 #[derive(Debug)]
-pub struct LogFilter(EnvFilter);
+pub(crate) struct LogFilter(EnvFilter);
 
 impl FromStr for LogFilter {
     type Err = LogError;
@@ -120,7 +120,7 @@ impl FromStr for LogFilter {
 ///
 /// # Errors
 /// When the process already has a logger.
-pub fn init(filter: LogFilter, format: LogFormat) -> Result<(), LogError> {
+pub(crate) fn init(filter: LogFilter, format: LogFormat) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let writer = NonBlockingBuilder::default().buffered_lines_limit(super::limits::MAX_QUEUED_LOG_LINES);
     let (writer, guard) = writer.thread_name("holdfast-stderr").finish(std::io::stderr());

@@ -12,11 +12,12 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use holdfast_client::trace::TraceContext;
-pub use opentelemetry::trace::SpanKind;
+pub(crate) use opentelemetry::trace::SpanKind;
 use opentelemetry::{KeyValue, Value};
 use tokio::sync::mpsc;
 
-pub use self::export::{CollectorUrl, ExportError, Exporter, SampleRatio, Source, TraceSettings};
+pub(crate) use self::export::Source;
+pub(crate) use self::export::{Exporter, SampleRatio, TraceSettings};
 use crate::base::clock::{self, Monotonic};
 use crate::base::telemetry::metrics;
 
@@ -30,7 +31,7 @@ struct Tracer {
 
 /// A running span. If it is dropped before [`Span::end`], its outcome is `cancelled`.
 #[derive(Debug)]
-pub struct Span(Option<Box<SpanRecord>>);
+pub(crate) struct Span(Option<Box<SpanRecord>>);
 
 #[derive(Debug)]
 struct SpanRecord {
@@ -54,7 +55,7 @@ impl Span {
     /// Begins a span where a call enters the process. The caller's decision on sampling holds; without one, the ratio
     /// decides whether a new trace is recorded. Also returns the context for the call.
     #[must_use]
-    pub fn entry(name: &'static str, caller: Option<TraceContext>) -> (Option<Self>, Option<TraceContext>) {
+    pub(crate) fn entry(name: &'static str, caller: Option<TraceContext>) -> (Option<Self>, Option<TraceContext>) {
         let Some(tracer) = TRACER.get() else { return (None, caller) };
         let parent = caller.unwrap_or_else(|| {
             let (high, low) = (random_id(), random_id());
@@ -73,14 +74,14 @@ impl Span {
 
     /// Begins a span below the context of this task. `None` unless that is recorded.
     #[must_use]
-    pub fn child(name: &'static str, kind: SpanKind) -> Option<Self> {
+    pub(crate) fn child(name: &'static str, kind: SpanKind) -> Option<Self> {
         TRACER.get()?;
         Self::below(TraceContext::current()?, name, kind)
     }
 
     /// Begins a span below `parent`. `None` unless that is recorded.
     #[must_use]
-    pub fn below(parent: TraceContext, name: &'static str, kind: SpanKind) -> Option<Self> {
+    pub(crate) fn below(parent: TraceContext, name: &'static str, kind: SpanKind) -> Option<Self> {
         TRACER.get().filter(|_| parent.is_sampled)?;
         let context = TraceContext { span_id: random_id(), ..parent };
         let (parent_id, started) = (parent.span_id, clock::monotonic());
@@ -89,13 +90,13 @@ impl Span {
 
     /// The context of spans below this one.
     #[must_use]
-    pub fn context(&self) -> Option<TraceContext> {
+    pub(crate) fn context(&self) -> Option<TraceContext> {
         self.0.as_ref().map(|record| record.context)
     }
 
     /// Adds an attribute.
     #[must_use]
-    pub fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
+    pub(crate) fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         if let Some(record) = &mut self.0 {
             record.attributes.push(KeyValue::new(name, value));
         }
@@ -103,12 +104,12 @@ impl Span {
     }
 
     /// Ends the span. `is_error`: Holdfast failed, as opposed to an answer that refuses.
-    pub fn end(mut self, outcome: &'static str, is_error: bool) {
+    pub(crate) fn end(mut self, outcome: &'static str, is_error: bool) {
         self.finish(outcome, is_error);
     }
 
     /// Ends the span of a step that has no outcomes of its own.
-    pub fn end_step(self, has_succeeded: bool) {
+    pub(crate) fn end_step(self, has_succeeded: bool) {
         self.end(if has_succeeded { "done" } else { "failed" }, !has_succeeded);
     }
 
@@ -130,13 +131,13 @@ impl Drop for Span {
 
 /// Whether the call of this task is recorded.
 #[must_use]
-pub fn is_recording() -> bool {
+pub(crate) fn is_recording() -> bool {
     TRACER.get().is_some() && TraceContext::current().is_some_and(|context| context.is_sampled)
 }
 
 /// The context for what runs below a span. That of this task if there is no span.
 #[must_use]
-pub fn context_below(span: Option<&Span>) -> Option<TraceContext> {
+pub(crate) fn context_below(span: Option<&Span>) -> Option<TraceContext> {
     span.map_or_else(TraceContext::current, Span::context)
 }
 

@@ -18,9 +18,10 @@ use std::fmt;
 use std::str::FromStr;
 
 pub(crate) use self::certificate::host_of;
-pub use self::credentials::{TlsError, TlsFiles, TrustedCallers};
+pub(crate) use self::credentials::{TlsError, TlsFiles, TrustedCallers};
 pub(crate) use self::handshake_budget::HandshakeBudget;
-pub use self::port::{PortTls, Remote};
+pub use self::port::PortTls;
+pub(crate) use self::port::Remote;
 
 /// Which connections a port accepts. A cluster moves through the modes in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -39,7 +39,7 @@ const TLS_REQUIRED: &[u8] =
 
 /// The other side of an accepted connection.
 #[derive(Clone, Debug)]
-pub struct Remote {
+pub(crate) struct Remote {
     /// Its address. That of a Unix socket is 127.0.0.1:0.
     pub address: SocketAddr,
     /// The DNS names, in lowercase, and the URIs of its verified certificate. Empty if it has none.

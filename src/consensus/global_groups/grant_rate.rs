@@ -18,7 +18,7 @@ const HOUR_S: u64 = 3_600;
 
 /// The recent rate of `global` grants, here and in each region.
 #[derive(Debug)]
-pub struct GrantRates {
+pub(crate) struct GrantRates {
     since: Monotonic,
     /// The time of the last reading.
     read_at: Monotonic,
@@ -36,7 +36,7 @@ impl GrantRates {
     }
 
     /// Counts a grant that is made here.
-    pub fn count_grant(&mut self) {
+    pub(crate) fn count_grant(&mut self) {
         self.count_grant = self.count_grant.saturating_add(1);
     }
 
@@ -63,7 +63,7 @@ impl GrantRates {
 
     /// The last rate that a region sent, in grants an hour.
     #[must_use]
-    pub fn region_rate(&self, region: &RegionName) -> u64 {
+    pub(crate) fn region_rate(&self, region: &RegionName) -> u64 {
         self.by_region.get(region).copied().unwrap_or_default()
     }
 }

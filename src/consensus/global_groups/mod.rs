@@ -19,10 +19,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-pub use self::grant_rate::GrantRates;
-pub use self::preview::Preview;
-pub use self::propose::ProposalResult;
-pub use self::replica::Replica;
+pub(crate) use self::grant_rate::GrantRates;
+pub(crate) use self::preview::Preview;
+pub(crate) use self::replica::Replica;
 use crate::base::ids::{GroupId, PartitionCount, PartitionId};
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::{Address, Group, GroupSettings, LogHandle, NodeId};
@@ -41,7 +40,7 @@ impl GlobalGroups {
     ///
     /// # Errors
     /// If the disk fails, or stored data is damaged.
-    pub async fn start(
+    pub(crate) async fn start(
         settings: &GroupSettings,
         partitions: PartitionCount,
         store: &Store,
@@ -63,7 +62,7 @@ impl GlobalGroups {
 
     /// The other nodes.
     #[must_use]
-    pub fn peers(&self) -> &Peers {
+    pub(crate) fn peers(&self) -> &Peers {
         &self.peers
     }
 
@@ -72,36 +71,36 @@ impl GlobalGroups {
     ///
     /// # Errors
     /// If a group does not accept the voters.
-    pub async fn initialize(&self, members: &BTreeMap<NodeId, Address>) -> Result<(), StoreError> {
+    pub(crate) async fn initialize(&self, members: &BTreeMap<NodeId, Address>) -> Result<(), StoreError> {
         let creating = join_all(self.replicas.iter().map(|replica| replica.group().initialize(members)));
         creating.await.into_iter().collect()
     }
 
     /// Whether all groups are created, as far as this node has applied their logs.
     #[must_use]
-    pub fn is_initialized(&self) -> bool {
+    pub(crate) fn is_initialized(&self) -> bool {
         self.replicas.iter().all(|replica| !replica.group().members().nodes.is_empty())
     }
 
     /// The cluster configuration, as this node has applied it.
     #[must_use]
-    pub fn cluster_config(&self) -> Arc<ClusterConfig> {
+    pub(crate) fn cluster_config(&self) -> Arc<ClusterConfig> {
         self.replicas.first().map(|first| first.group().cluster_config()).unwrap_or_default()
     }
 
     /// The replica of a partition's global group.
     #[must_use]
-    pub fn replica(&self, partition: PartitionId) -> Option<&Replica> {
+    pub(crate) fn replica(&self, partition: PartitionId) -> Option<&Replica> {
         self.replicas.get(usize::from(partition.0))
     }
 
     /// All replicas, ordered by partition.
-    pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
+    pub(crate) fn replicas(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.iter()
     }
 
     /// Stops the groups.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         for replica in &self.replicas {
             replica.group().shutdown().await;
         }

@@ -25,7 +25,7 @@ use crate::storage::store::StoreError;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The homes and streams of a global group at a position that this node has not applied.
-pub struct Preview {
+pub(crate) struct Preview {
     position: u64,
     homes: GlobalHomes,
     streams: Vec<(StreamId, MergedStream)>,
@@ -34,13 +34,13 @@ pub struct Preview {
 impl Preview {
     /// A home.
     #[must_use]
-    pub fn home(&self, name: &HomeId) -> Option<&Home> {
+    pub(crate) fn home(&self, name: &HomeId) -> Option<&Home> {
         self.homes.get(name)
     }
 
     /// How far a stream is merged.
     #[must_use]
-    pub fn stream(&self, id: &StreamId) -> MergedStream {
+    pub(crate) fn stream(&self, id: &StreamId) -> MergedStream {
         self.streams.iter().find(|(other, _)| other == id).map_or_else(|| id.empty(), |(_, merged)| *merged)
     }
 
@@ -58,14 +58,14 @@ impl Preview {
 impl Replica {
     /// The preview, while this node is behind and reaches the leader.
     #[must_use]
-    pub fn preview(&self) -> Option<Arc<Preview>> {
+    pub(crate) fn preview(&self) -> Option<Arc<Preview>> {
         let preview = self.preview.read().unwrap_or_else(PoisonError::into_inner).clone();
         preview.filter(|preview| preview.position > self.group().position())
     }
 
     /// A home in the preview, if it has begun an epoch there that this node has not applied.
     #[must_use]
-    pub fn later_home(&self, name: &HomeId) -> Option<Home> {
+    pub(crate) fn later_home(&self, name: &HomeId) -> Option<Home> {
         let preview = self.preview()?;
         let applied = self.group().homes().get(name).map(|home| home.epoch);
         preview.home(name).filter(|home| Some(home.epoch) > applied).cloned()
@@ -75,7 +75,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn preview_for_peer(&self) -> Result<PreviewReply, StoreError> {
+    pub(crate) fn preview_for_peer(&self) -> Result<PreviewReply, StoreError> {
         let (state, streams) = (self.group().state(), self.streams()?);
         let row = |key: Vec<u8>, value: Vec<u8>| Row { key: key.into(), value: value.into() };
         let homes = state.global_homes.iter().map(|(name, home)| row(keys::home(name), codec::encode_home(home)));
@@ -84,7 +84,7 @@ impl Replica {
     }
 
     /// Replaces the preview. A node that is cut off again has none, and so replays what it has itself.
-    pub async fn refresh_preview(&self, peers: &Peers) {
+    pub(crate) async fn refresh_preview(&self, peers: &Peers) {
         let fetch = async {
             let leader = self.group().leader().leader.filter(|_| self.group().is_behind())?;
             let request = PreviewRequest { partition: self.group().partition().0.into() };

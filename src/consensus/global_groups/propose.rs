@@ -25,7 +25,7 @@ const HOME_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a proposal that is decided and applied on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProposalResult {
+pub(crate) struct ProposalResult {
     /// The applied position of the log on the node that decided it.
     pub position: u64,
     /// Why the group refused the operation, if it did.
@@ -41,7 +41,7 @@ impl GlobalGroups {
     /// # Errors
     /// The type of the error says whether it is definite. After [`ProposeError::Indefinite`] the operation may have
     /// been decided.
-    pub async fn propose(
+    pub(crate) async fn propose(
         &self,
         partition: PartitionId,
         operation: Option<LogOperation>,
@@ -54,7 +54,7 @@ impl GlobalGroups {
     ///
     /// # Errors
     /// As there.
-    pub async fn propose_with(
+    pub(crate) async fn propose_with(
         &self,
         partition: PartitionId,
         operation: Option<LogOperation>,
@@ -74,7 +74,7 @@ impl GlobalGroups {
     ///
     /// # Errors
     /// As there.
-    pub async fn commit(
+    pub(crate) async fn commit(
         &self,
         replica: &Replica,
         operation: Option<LogOperation>,
@@ -160,7 +160,7 @@ impl GlobalGroups {
     }
 
     /// Sends the acting region of a home a request for its next epoch. The leader of the partition there stores it.
-    pub async fn request_home(&self, partition: PartitionId, acting: &RegionName, want: &WantRequest) {
+    pub(crate) async fn request_home(&self, partition: PartitionId, acting: &RegionName, want: &WantRequest) {
         let Some(replica) = self.replica(partition) else { return };
         let nodes = replica.group().nodes_in(acting).into_iter().filter_map(|node| self.peers.client(node));
         let send = async |mut client: Client| {
@@ -171,7 +171,7 @@ impl GlobalGroups {
     }
 
     /// Decides an operation for another node, if this one leads the group.
-    pub async fn propose_for_peer(&self, request: ProposeRequest) -> ProposeReply {
+    pub(crate) async fn propose_for_peer(&self, request: ProposeRequest) -> ProposeReply {
         let ProposeRequest { partition, operation, global_grants_an_hour, periodic } = request;
         let urgency = if periodic { Urgency::Periodic } else { Urgency::Immediate };
         let replica = u16::try_from(partition).ok().and_then(|number| self.replica(PartitionId(number)));

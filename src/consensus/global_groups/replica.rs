@@ -22,7 +22,7 @@ const APPLY_POLL: Duration = Duration::from_millis(500);
 
 /// A node's replica of one partition's global group. Cheap to clone.
 #[derive(Clone)]
-pub struct Replica {
+pub(crate) struct Replica {
     group: Group,
     rows: GlobalRows,
     notifier: Arc<Notify>,
@@ -51,18 +51,18 @@ impl Replica {
 
     /// The group.
     #[must_use]
-    pub fn group(&self) -> &Group {
+    pub(crate) fn group(&self) -> &Group {
         &self.group
     }
 
     /// The rates of `global` grants, by region.
-    pub fn grant_rates(&self) -> MutexGuard<'_, GrantRates> {
+    pub(crate) fn grant_rates(&self) -> MutexGuard<'_, GrantRates> {
         self.grant_rates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A home, as this node has applied it.
     #[must_use]
-    pub fn home(&self, name: &HomeId) -> Option<Home> {
+    pub(crate) fn home(&self, name: &HomeId) -> Option<Home> {
         self.group.homes().get(name).cloned()
     }
 
@@ -70,7 +70,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn record(&self, key: &RecordKey) -> Result<Option<MergedRecord>, StoreError> {
+    pub(crate) fn record(&self, key: &RecordKey) -> Result<Option<MergedRecord>, StoreError> {
         self.rows.record(key)
     }
 
@@ -78,7 +78,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn consistency(&self, home: &HomeId) -> Result<HomeConsistency, StoreError> {
+    pub(crate) fn consistency(&self, home: &HomeId) -> Result<HomeConsistency, StoreError> {
         Ok(self.rows.consistency(home)?.unwrap_or_default())
     }
 
@@ -86,7 +86,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn stream(&self, id: &StreamId) -> Result<MergedStream, StoreError> {
+    pub(crate) fn stream(&self, id: &StreamId) -> Result<MergedStream, StoreError> {
         Ok(self.rows.stream(id)?.unwrap_or_else(|| id.empty()))
     }
 
@@ -94,7 +94,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn streams(&self) -> Result<Vec<(StreamId, MergedStream)>, StoreError> {
+    pub(crate) fn streams(&self) -> Result<Vec<(StreamId, MergedStream)>, StoreError> {
         self.rows.streams()
     }
 
@@ -102,7 +102,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn open_tasks(
+    pub(crate) fn open_tasks(
         &self,
         after: Option<(LogTime, TaskId)>,
         limit: usize,
@@ -114,7 +114,7 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn task(&self, id: TaskId) -> Result<Option<Task>, StoreError> {
+    pub(crate) fn task(&self, id: TaskId) -> Result<Option<Task>, StoreError> {
         self.rows.task(id)
     }
 
@@ -122,18 +122,18 @@ impl Replica {
     ///
     /// # Errors
     /// If the disk fails or its data is damaged.
-    pub fn ledger(&self, from: u64, limit: usize) -> Result<Vec<LedgerEntry>, StoreError> {
+    pub(crate) fn ledger(&self, from: u64, limit: usize) -> Result<Vec<LedgerEntry>, StoreError> {
         self.rows.ledger(from, limit)
     }
 
     /// The notifier for every applied entry.
     #[must_use]
-    pub fn applied_notify(&self) -> &Arc<Notify> {
+    pub(crate) fn applied_notify(&self) -> &Arc<Notify> {
         &self.notifier
     }
 
     /// Waits until this node has applied the group's log up to a position. Returns whether it did in time.
-    pub async fn wait_applied(&self, position: u64, until: Monotonic) -> bool {
+    pub(crate) async fn wait_applied(&self, position: u64, until: Monotonic) -> bool {
         loop {
             let mut notified = std::pin::pin!(self.notifier.notified());
             // Registered before the position is read, so that no change in between is missed.

@@ -10,11 +10,11 @@ const MEMORY: Duration = Duration::from_secs(2);
 
 /// The duration of the slowest recent commit, and when it ended.
 #[derive(Debug, Default)]
-pub struct CommitDelay(Mutex<Option<(Duration, Monotonic)>>);
+pub(crate) struct CommitDelay(Mutex<Option<(Duration, Monotonic)>>);
 
 impl CommitDelay {
     /// Records a commit that has just ended.
-    pub fn record(&self, took: Duration, now: Monotonic) {
+    pub(crate) fn record(&self, took: Duration, now: Monotonic) {
         if took >= self.recent(now) {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((took, now));
         }
@@ -22,7 +22,7 @@ impl CommitDelay {
 
     /// The duration of the slowest recent commit. Zero if there was none.
     #[must_use]
-    pub fn recent(&self, now: Monotonic) -> Duration {
+    pub(crate) fn recent(&self, now: Monotonic) -> Duration {
         let slowest = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         slowest.filter(|(_, at)| now.since(*at) < MEMORY).map_or(Duration::ZERO, |(took, _)| took)
     }

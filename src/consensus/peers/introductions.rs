@@ -36,7 +36,7 @@ impl Peers {
     ///
     /// # Errors
     /// If it is not.
-    pub fn check_caller(&self, metadata: &MetadataMap) -> Result<u64, CallerRefused> {
+    pub(crate) fn check_caller(&self, metadata: &MetadataMap) -> Result<u64, CallerRefused> {
         let (node_id, disk) = self.identify_caller(metadata)?;
         if let Some(value) = metadata.get_bin(HEADER) {
             let decoded = value.to_bytes().ok().and_then(|bytes| codec::decode_message("an introduction", bytes).ok());
@@ -48,7 +48,7 @@ impl Peers {
     /// Completes the reply to a `Hello`. A caller that has meant this node gets an introduction, also if it is outdated:
     /// that is how it finds out. Any other caller gets the nodes that this one knows.
     #[must_use]
-    pub fn introduce(&self, metadata: &MetadataMap, reply: HelloReply) -> HelloReply {
+    pub(crate) fn introduce(&self, metadata: &MetadataMap, reply: HelloReply) -> HelloReply {
         let Ok((_, disk)) = self.identify_caller(metadata) else {
             let meant = metadata.get(TO_HEADER).and_then(|to| to.to_str().ok()?.split_once('/'));
             if let Some((_, disk)) = meant.filter(|(number, _)| number.parse() == Ok(self.me.node_id)) {
@@ -63,7 +63,7 @@ impl Peers {
     }
 
     /// Exchanges introductions with a node, if it replies in time. The groups need not have started.
-    pub async fn greet(&self, node: Node) {
+    pub(crate) async fn greet(&self, node: Node) {
         if let Some(client) = self.connect(&node) {
             self.ask(&node, client, Duration::from_millis(limits::GREETING_TIMEOUT_MS)).await;
         }
@@ -73,7 +73,7 @@ impl Peers {
     ///
     /// # Errors
     /// If another run has taken the place of the sender's. The stream has to end.
-    pub fn record_mark(&self, node_id: u64, mark: Option<RunMark>) -> Result<(), RunMismatch> {
+    pub(crate) fn record_mark(&self, node_id: u64, mark: Option<RunMark>) -> Result<(), RunMismatch> {
         self.read_peer(node_id, |peer| Some(self.runs.advance(&peer.node.disk, mark?))).unwrap_or(Ok(()))
     }
 

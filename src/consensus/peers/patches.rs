@@ -33,7 +33,7 @@ pub(super) struct LastReplies {
 impl Peers {
     /// The reply to a `Hello` as it is sent: as a patch, if the caller permits that.
     #[must_use]
-    pub fn patch_hello(&self, request: &Request<HelloRequest>, reply: HelloReply) -> HelloReply {
+    pub(crate) fn patch_hello(&self, request: &Request<HelloRequest>, reply: HelloReply) -> HelloReply {
         let asked = request.get_ref().base.zip(self.last_replies_of_caller(request));
         let patch = asked.and_then(|(base, last)| last.sent_hello.patch(base, &codec::encode_message(&reply)));
         patch.map_or(reply, |patch| HelloReply { patch, ..HelloReply::default() })
@@ -41,14 +41,14 @@ impl Peers {
 
     /// The same for a report.
     #[must_use]
-    pub fn patch_report(&self, request: &Request<ReportRequest>, report: NodeReport) -> NodeReport {
+    pub(crate) fn patch_report(&self, request: &Request<ReportRequest>, report: NodeReport) -> NodeReport {
         let asked = request.get_ref().base.zip(self.last_replies_of_caller(request));
         let patch = asked.and_then(|(base, last)| last.sent_report.patch(base, &codec::encode_message(&report)));
         patch.map_or(report, |patch| NodeReport { patch, ..NodeReport::default() })
     }
 
     /// Asks a peer for its whole report, without a time limit. `None` if that fails.
-    pub async fn fetch_report(&self, node_id: u64, with_clients: bool) -> Option<NodeReport> {
+    pub(crate) async fn fetch_report(&self, node_id: u64, with_clients: bool) -> Option<NodeReport> {
         let last = self.last_replies(node_id);
         let base = last.as_ref().map(|last| last.received_report.get());
         let request = ReportRequest { with_clients, base: base.as_ref().map(|base| base.digest) };

@@ -14,7 +14,7 @@ const REPLY_TIME: Duration = Duration::from_millis(350);
 
 impl Peers {
     /// Queries a peer, and records the round trip. `None` unless that very peer replies in time.
-    pub async fn query(&self, node_id: u64, limit: Duration) -> Option<HelloReply> {
+    pub(crate) async fn query(&self, node_id: u64, limit: Duration) -> Option<HelloReply> {
         let sent = clock::monotonic();
         let reply = self.ask(&self.node(node_id)?, self.client(node_id)?, limit).await?;
         let now = clock::monotonic();
@@ -31,12 +31,12 @@ impl Peers {
 
     /// The time after which the farthest of these nodes has replied to a call, if it runs.
     #[must_use]
-    pub fn reply_timeout(&self, nodes: impl IntoIterator<Item = u64>) -> Duration {
+    pub(crate) fn reply_timeout(&self, nodes: impl IntoIterator<Item = u64>) -> Duration {
         REPLY_TIME.saturating_add(self.round_trip(nodes).unwrap_or_default().saturating_mul(2))
     }
 
     /// Whether one of these peers gets no heartbeat from any group on this beat yet. The caller then has to send it.
-    pub fn claim_heartbeat(&self, nodes: impl IntoIterator<Item = u64>) -> bool {
+    pub(crate) fn claim_heartbeat(&self, nodes: impl IntoIterator<Item = u64>) -> bool {
         let now = clock::monotonic();
         let mut states = self.states.write().unwrap_or_else(PoisonError::into_inner);
         let mut is_first = false;
@@ -53,14 +53,14 @@ impl Peers {
 
     /// The time until a peer is quiet, if it sends nothing more.
     #[must_use]
-    pub fn quiet_in(&self, node_id: u64) -> Duration {
+    pub(crate) fn quiet_in(&self, node_id: u64) -> Duration {
         let last = self.read_peer(node_id, |peer| peer.last_contact);
         last.map_or(Duration::ZERO, |last| last.plus(QUIET_PERIOD).since(clock::monotonic()))
     }
 
     /// Whether a peer seems lost: it has sent nothing for longer than a leader would, or this node's calls to it fail.
     #[must_use]
-    pub fn is_suspected(&self, node_id: u64) -> bool {
+    pub(crate) fn is_suspected(&self, node_id: u64) -> bool {
         node_id != self.me.node_id && (self.quiet_in(node_id).is_zero() || self.is_silent(node_id))
     }
 
@@ -70,7 +70,7 @@ impl Peers {
     }
 
     /// Whether a peer can be used. Queries it if it is suspected.
-    pub async fn responds(&self, node_id: u64) -> bool {
+    pub(crate) async fn responds(&self, node_id: u64) -> bool {
         !self.is_suspected(node_id) || self.replies(node_id).await || !self.is_suspected(node_id)
     }
 }

@@ -26,7 +26,7 @@ const LEFT_BEHIND: &str = "the cluster was restored without this node, and conti
 
 /// Whether this process has recently created its directory, and which cluster may know an earlier one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Newness {
+pub(crate) enum Newness {
     /// The directory has data of its own.
     #[default]
     Established,
@@ -38,7 +38,7 @@ pub enum Newness {
 
 /// Why two nodes do not work together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RunMismatch {
+pub(crate) enum RunMismatch {
     /// The other node lacks a mark that it has sent before.
     #[error("the sender's data directory lacks what this node has seen of it")]
     PeerOutdated,
@@ -83,7 +83,7 @@ struct State {
 impl RunTracker {
     /// Continues from the stored file of the data directory with the name `disk`.
     #[must_use]
-    pub fn new(disk: &str, stored: Runs, log_end: LogEnd) -> Self {
+    pub(crate) fn new(disk: &str, stored: Runs, log_end: LogEnd) -> Self {
         let stored = if stored.disk == disk { stored } else { Runs::default() };
         let state = State {
             disk: disk.to_owned(),
@@ -108,7 +108,7 @@ impl RunTracker {
 
     /// The content of the file.
     #[must_use]
-    pub fn to_stored(&self) -> Runs {
+    pub(crate) fn to_stored(&self) -> Runs {
         let state = self.state();
         Runs {
             disk: state.disk.clone(),
@@ -126,7 +126,7 @@ impl RunTracker {
     ///
     /// # Errors
     /// That of `save`. No run has begun then.
-    pub fn begin_run<E>(&self, id: u64, save: impl FnOnce(Runs) -> Result<(), E>) -> Result<(), E> {
+    pub(crate) fn begin_run<E>(&self, id: u64, save: impl FnOnce(Runs) -> Result<(), E>) -> Result<(), E> {
         let stored = self.to_stored();
         let mut runs = stored.runs.clone();
         let number = runs.last().map_or(1, |last| last.number.saturating_add(1));
@@ -139,13 +139,13 @@ impl RunTracker {
 
     /// The present mark of this node. It covers every write that the log has reported as synced.
     #[must_use]
-    pub fn mark(&self) -> Option<RunMark> {
+    pub(crate) fn mark(&self) -> Option<RunMark> {
         last_mark(&self.state().runs, self.log_end.get())
     }
 
     /// What this node tells the one with the directory `disk`, in a call or in the reply to a `Hello`.
     #[must_use]
-    pub fn introduction(&self, disk: &str) -> Introduction {
+    pub(crate) fn introduction(&self, disk: &str) -> Introduction {
         let state = self.state();
         let first = state.introduced.get(disk).copied().unwrap_or_default();
         Introduction {
@@ -161,7 +161,7 @@ impl RunTracker {
 
     /// Adds this node's addresses to its introductions. Its run has to have begun: until then, peers cannot tell a copy of
     /// the directory from the original, and would call the copy.
-    pub fn announce(&self, me: &Node) {
+    pub(crate) fn announce(&self, me: &Node) {
         self.state().announced = me.clone();
     }
 
@@ -169,7 +169,7 @@ impl RunTracker {
     ///
     /// # Errors
     /// If one of the two is outdated. If it is this node, it refuses its directory.
-    pub fn meet(&self, node_id: u64, disk: &str, theirs: &Introduction) -> Result<(), RunMismatch> {
+    pub(crate) fn meet(&self, node_id: u64, disk: &str, theirs: &Introduction) -> Result<(), RunMismatch> {
         let mut state = self.state();
         let known_run = theirs.seen.map_or(0, |mark| mark.number);
         if let Some(introduced) = state.introduced.get_mut(disk) {
@@ -206,7 +206,7 @@ impl RunTracker {
     ///
     /// # Errors
     /// If another run has taken the place of the sender's. The message must not be used.
-    pub fn advance(&self, disk: &str, mark: RunMark) -> Result<(), RunMismatch> {
+    pub(crate) fn advance(&self, disk: &str, mark: RunMark) -> Result<(), RunMismatch> {
         match self.state().nodes.get_mut(disk).and_then(|node| node.seen.as_mut()) {
             Some(seen) if seen.id == mark.id => seen.log_end = seen.log_end.max(mark.log_end),
             Some(seen) if seen.number >= mark.number => return Err(RunMismatch::PeerOutdated),
@@ -226,7 +226,7 @@ impl RunTracker {
     }
 
     /// Takes over nodes from another source, such as the member at which this node joins.
-    pub fn inherit(&self, nodes: Vec<KnownNode>) {
+    pub(crate) fn inherit(&self, nodes: Vec<KnownNode>) {
         let mut state = self.state();
         for node in nodes {
             if node.disk != state.disk {
@@ -237,29 +237,29 @@ impl RunTracker {
     }
 
     /// Sets the directories of the present members, which this node asks at its next start.
-    pub fn set_members(&self, disks: Vec<String>) {
+    pub(crate) fn set_members(&self, disks: Vec<String>) {
         self.state().member_disks = disks;
     }
 
     /// Sets whether this process has recently created the directory.
-    pub fn set_newness(&self, newness: Newness) {
+    pub(crate) fn set_newness(&self, newness: Newness) {
         self.state().newness = newness;
     }
 
     /// Whether this process has recently created the directory.
     #[must_use]
-    pub fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.state().newness != Newness::Established
     }
 
     /// Drops the record of a reinstatement, once the audit log has it.
-    pub fn forget_reinstatement(&self) {
+    pub(crate) fn forget_reinstatement(&self) {
         self.state().reinstatement = None;
     }
 
     /// Every other node that is or was a member, without its mark.
     #[must_use]
-    pub fn known_nodes(&self) -> Vec<KnownNode> {
+    pub(crate) fn known_nodes(&self) -> Vec<KnownNode> {
         self.state().nodes.values().map(|node| KnownNode { seen: None, ..node.clone() }).collect()
     }
 
@@ -272,7 +272,7 @@ impl RunTracker {
 
     /// Whether the number of a node that joins has belonged to another data directory.
     #[must_use]
-    pub fn is_number_used(&self, node: &Node) -> bool {
+    pub(crate) fn is_number_used(&self, node: &Node) -> bool {
         let state = self.state();
         !state.nodes.contains_key(&node.disk) && state.nodes.values().any(|known| known.node_id == node.node_id)
     }
@@ -312,7 +312,7 @@ impl RunTracker {
     }
 
     /// Refuses this node's directory for good. The first reason is kept.
-    pub fn refuse(&self, reason: String) {
+    pub(crate) fn refuse(&self, reason: String) {
         self.refusal.send_if_modified(|kept| {
             let is_first = kept.is_empty();
             if is_first {
@@ -324,7 +324,7 @@ impl RunTracker {
 
     /// Records that a majority has forgotten committed entries, or when the flag for that ends. Returns whether the loss is
     /// new.
-    pub fn record_lost_entries(&self, lost: LostEntries) -> bool {
+    pub(crate) fn record_lost_entries(&self, lost: LostEntries) -> bool {
         let place = if lost.region.is_empty() { &self.lost_globally } else { &self.lost_in_region };
         let is_first = place.set(lost.clone()).is_ok();
         let mut latest = self.latest_loss.lock().unwrap_or_else(PoisonError::into_inner);
@@ -335,7 +335,7 @@ impl RunTracker {
 
     /// The first report that the logs of this node lack committed entries, also if its flag has ended.
     #[must_use]
-    pub fn lost_entries(&self) -> Option<&LostEntries> {
+    pub(crate) fn lost_entries(&self) -> Option<&LostEntries> {
         self.lost_globally.get().or(self.lost_in_region.get())
     }
 
@@ -354,12 +354,12 @@ impl RunTracker {
 
     /// Why this node must not run on its directory, if it must not.
     #[must_use]
-    pub fn refusal(&self) -> Option<String> {
+    pub(crate) fn refusal(&self) -> Option<String> {
         Some(self.refusal.borrow().clone()).filter(|reason| !reason.is_empty())
     }
 
     /// Waits until the directory is refused, and returns the reason.
-    pub async fn until_refused(&self) -> String {
+    pub(crate) async fn until_refused(&self) -> String {
         let mut refusal = self.refusal.subscribe();
         refusal.wait_for(|reason| !reason.is_empty()).await.map(|reason| reason.clone()).unwrap_or_default()
     }
@@ -381,7 +381,7 @@ impl From<KnownNode> for Node {
 
 /// The address of the restored node, if a refusal says that a restore has left this one behind.
 #[must_use]
-pub fn restored_peer(refusal: &str) -> Option<&str> {
+pub(crate) fn restored_peer(refusal: &str) -> Option<&str> {
     Some(refusal.strip_prefix(LEFT_BEHIND)?.split_once(". ")?.0)
 }
 

@@ -9,7 +9,7 @@ use crate::consensus::raft::types::NodeId;
 
 /// The gauges of a group at one moment.
 #[derive(Clone, Debug)]
-pub struct Gauges {
+pub(crate) struct Gauges {
     /// On a leader: the number of entries that each other member lacks.
     pub lag: Vec<(NodeId, u64)>,
     /// On a leader with other voters: the time since a majority last acknowledged it.
@@ -23,7 +23,7 @@ pub struct Gauges {
 impl Group {
     /// Reads the gauges.
     #[must_use]
-    pub fn gauges(&self) -> Gauges {
+    pub(crate) fn gauges(&self) -> Gauges {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or_default();

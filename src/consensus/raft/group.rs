@@ -121,7 +121,7 @@ pub struct Group {
 
 /// The positions of a group's log.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LogProgress {
+pub(crate) struct LogProgress {
     /// The Raft term.
     pub term: u64,
     /// The last entry.
@@ -253,14 +253,14 @@ impl Group {
 
     /// Whether everything is applied that this node had applied before it started.
     #[must_use]
-    pub fn is_recovered(&self) -> bool {
+    pub(crate) fn is_recovered(&self) -> bool {
         self.recovery.is_over(|| self.applied())
     }
 
     /// The same for the cluster configuration alone. Few entries change it, and a node that is behind or has no
     /// majority may wait hours for its next entry.
     #[must_use]
-    pub fn is_config_recovered(&self) -> bool {
+    pub(crate) fn is_config_recovered(&self) -> bool {
         !self.recovery.may_lack_config || self.is_recovered()
     }
 
@@ -292,7 +292,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, or no majority answers. Nothing was done.
-    pub async fn confirm_read(&self) -> Result<(), ProposeError> {
+    pub(crate) async fn confirm_read(&self) -> Result<(), ProposeError> {
         if self.is_sole_voter() { Ok(()) } else { self.reads.confirm().await }
     }
 
@@ -336,7 +336,7 @@ impl Group {
     ///
     /// # Errors
     /// As there.
-    pub async fn propose_with(
+    pub(crate) async fn propose_with(
         &self,
         operation: LogOperation,
         urgency: Urgency,
@@ -358,13 +358,13 @@ impl Group {
 
     /// Lets proposals wait for the next multiple of `period`, so that they share an entry, and a sync with other groups.
     /// With zero they wait for nothing.
-    pub fn set_batch_period(&self, period: Duration) {
+    pub(crate) fn set_batch_period(&self, period: Duration) {
         self.batcher.set_period(period);
     }
 
     /// The longest time that a proposal waits for others.
     #[must_use]
-    pub fn batch_period(&self) -> Duration {
+    pub(crate) fn batch_period(&self) -> Duration {
         self.batcher.period()
     }
 
@@ -417,12 +417,12 @@ impl Group {
 
     /// The recent outcomes of the group's keys.
     #[must_use]
-    pub fn feed(&self) -> &OutcomeFeed {
+    pub(crate) fn feed(&self) -> &OutcomeFeed {
         self.applied.feed()
     }
 
     /// Reads the applied usage of keys.
-    pub fn usages<T>(&self, read: impl FnOnce(&PartitionUsage) -> T) -> T {
+    pub(crate) fn usages<T>(&self, read: impl FnOnce(&PartitionUsage) -> T) -> T {
         self.applied.usages(read)
     }
 
@@ -445,7 +445,7 @@ impl Group {
     /// When this process received the last renewal of a home: see [`GroupState::renewals`]. Read it after the home:
     /// then it is never too early (R1).
     #[must_use]
-    pub fn renewal_received_at(&self, home: &HomeId) -> Option<Monotonic> {
+    pub(crate) fn renewal_received_at(&self, home: &HomeId) -> Option<Monotonic> {
         self.state().renewals.get(home).copied()
     }
 
@@ -457,7 +457,7 @@ impl Group {
 
     /// The first position of a region's own stream whose mutation is still in the outbox.
     #[must_use]
-    pub fn outbox_first(&self, home: &HomeId, epoch: Epoch) -> u64 {
+    pub(crate) fn outbox_first(&self, home: &HomeId, epoch: Epoch) -> u64 {
         self.state().home(home).outbox_first(epoch)
     }
 
@@ -469,7 +469,7 @@ impl Group {
 
     /// Whether this region has a stream of `local` grants for a home.
     #[must_use]
-    pub fn has_local_stream(&self, home: &HomeId) -> bool {
+    pub(crate) fn has_local_stream(&self, home: &HomeId) -> bool {
         self.state().home(home).epochs.local.is_some()
     }
 
@@ -482,7 +482,7 @@ impl Group {
     /// Whether earlier epochs of a single-region home may hide a grant of a key with the key epoch `mint`, because the
     /// region was restored.
     #[must_use]
-    pub fn past_epochs(&self, home: &HomeId, mint: Epoch) -> EarlierEpochs {
+    pub(crate) fn past_epochs(&self, home: &HomeId, mint: Epoch) -> EarlierEpochs {
         let state = self.state();
         state.home(home).earlier_epochs(mint, state.expiry_time())
     }
@@ -491,7 +491,7 @@ impl Group {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn preview(
+    pub(crate) fn preview(
         &self,
         key: &RecordKey,
         endpoint: &EndpointName,
@@ -502,7 +502,7 @@ impl Group {
     }
 
     /// Makes the next sweep check again the records that earlier sweeps kept.
-    pub fn restart_sweep(&self) {
+    pub(crate) fn restart_sweep(&self) {
         self.applied.set_sweep_position(LogTime::default());
     }
 
@@ -510,19 +510,19 @@ impl Group {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn oldest_expired(&self, now: LogTime) -> Result<Option<LogTime>, StoreError> {
+    pub(crate) fn oldest_expired(&self, now: LogTime) -> Result<Option<LogTime>, StoreError> {
         Ok(self.store().expired(self.applied.sweep_position(), now, 1)?.first().map(|(at, _)| *at))
     }
 
     /// Why the group has stopped serving, if it has.
     #[must_use]
-    pub fn stop_reason(&self) -> Option<&str> {
+    pub(crate) fn stop_reason(&self) -> Option<&str> {
         self.stop_reason.get().map(String::as_str)
     }
 
     /// Stops serving for good and shuts down consensus: a leader that does not serve would keep others from leading.
     /// The first reason is kept.
-    pub fn stop_serving(&self, reason: &str) {
+    pub(crate) fn stop_serving(&self, reason: &str) {
         if self.stop_reason.set(reason.to_owned()).is_ok() {
             tracing::error!(group = %self.id, reason, "the partition stops serving");
             self.stop_notify.notify_one();
@@ -530,7 +530,7 @@ impl Group {
     }
 
     /// Stops serving if consensus has stopped or the log has failed.
-    pub fn stop_if_failed(&self) {
+    pub(crate) fn stop_if_failed(&self) {
         if let Some(reason) = self.log.failure() {
             return self.stop_serving(reason);
         }
@@ -543,19 +543,19 @@ impl Group {
 
     /// How long the current write of the node's log has been running.
     #[must_use]
-    pub fn log_write_duration(&self) -> Duration {
+    pub(crate) fn log_write_duration(&self) -> Duration {
         self.log.sync_times().current(clock::monotonic())
     }
 
     /// How long a write of the node's log has usually taken of late.
     #[must_use]
-    pub fn usual_log_write_duration(&self) -> Duration {
+    pub(crate) fn usual_log_write_duration(&self) -> Duration {
         self.log.sync_times().usual(clock::monotonic())
     }
 
     /// The positions of the log.
     #[must_use]
-    pub fn progress(&self) -> LogProgress {
+    pub(crate) fn progress(&self) -> LogProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         LogProgress {

@@ -27,7 +27,7 @@ impl Leadership {
     /// Whether a leader was replaced so recently that the next one need not serve yet. Failed elections and short terms
     /// do not extend that time, so a group that finds no lasting leader is not excused.
     #[must_use]
-    pub fn is_changing(&self, now: Monotonic) -> bool {
+    pub(crate) fn is_changing(&self, now: Monotonic) -> bool {
         self.succession_began.is_some_and(|began| now.since(began) < SUCCESSION)
     }
 

@@ -44,7 +44,7 @@ impl Group {
     ///
     /// # Errors
     /// If the group has stopped, or is not done in time.
-    pub async fn retire_through(&self, index: u64) -> Result<(), ProposeError> {
+    pub(crate) async fn retire_through(&self, index: u64) -> Result<(), ProposeError> {
         if index > self.progress().purged_index {
             self.snapshot().await?;
             let turn = self.compaction.turn.lock().await;
@@ -108,7 +108,7 @@ impl Group {
     ///
     /// # Errors
     /// If the group has stopped.
-    pub async fn snapshot_if_due(&self) -> Result<(), ProposeError> {
+    pub(crate) async fn snapshot_if_due(&self) -> Result<(), ProposeError> {
         let progress = self.progress();
         self.exports.delete_stale(progress.purged_index).await;
         self.observe_log();

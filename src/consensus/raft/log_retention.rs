@@ -92,14 +92,14 @@ impl LogRetention {
 impl Group {
     /// Whether the log has this entry, and a member may still lack it.
     #[must_use]
-    pub fn is_needed(&self, index: u64) -> bool {
+    pub(crate) fn is_needed(&self, index: u64) -> bool {
         let is_lacking = self.membership.borrow().nodes.len() > 1 && self.retention.shared_index() < index;
         index > self.log.purged_index() && (is_lacking || self.is_needed_after_snapshot(index))
     }
 
     /// How long the log takes to fill its budget at its recent rate. `None` if the group has no other member.
     #[must_use]
-    pub fn log_reach(&self) -> Option<Duration> {
+    pub(crate) fn log_reach(&self) -> Option<Duration> {
         let [(since, before), _] = *self.retention.appended();
         let (total, _, _) = self.log.bytes(0);
         let rate = total.saturating_sub(before) as f64 / clock::monotonic().since(since).as_secs_f64();
@@ -115,7 +115,7 @@ impl Group {
 
     /// On a leader: the members that lack more than the recent part of the log. With large responses that is few entries.
     #[must_use]
-    pub fn members_far_behind(&self) -> Vec<NodeId> {
+    pub(crate) fn members_far_behind(&self) -> Vec<NodeId> {
         let (_, _, last_old) = self.log.bytes(limits::RETAINED_LOG_BYTES);
         let last_old = last_old.max(self.log.archive.indexes().map(|archived| archived.end - 1)).unwrap_or_default();
         self.replicated()

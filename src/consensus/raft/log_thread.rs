@@ -74,14 +74,14 @@ fn thread_stopped() -> io::Error {
 }
 
 /// The running thread. It ends when every handle is dropped.
-pub struct LogThread(DedicatedTask);
+pub(crate) struct LogThread(DedicatedTask);
 
 impl LogThread {
     /// Starts the thread.
     ///
     /// # Errors
     /// If the system cannot start a thread.
-    pub fn start(store: LogStore) -> io::Result<(Self, LogHandle)> {
+    pub(crate) fn start(store: LogStore) -> io::Result<(Self, LogHandle)> {
         let (requests, queue) = mpsc::channel(QUEUE);
         let writer = store.clone();
         let broken: Arc<OnceLock<String>> = Arc::default();
@@ -92,7 +92,7 @@ impl LogThread {
     }
 
     /// Waits until all queued requests are written. Every [`LogHandle`] must be dropped before.
-    pub async fn join(self) {
+    pub(crate) async fn join(self) {
         if !self.0.join().await {
             tracing::error!("the log thread panicked");
         }

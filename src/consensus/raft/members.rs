@@ -108,7 +108,7 @@ fn to_propose_error(error: RaftError<Types, ClientWriteError<Types>>) -> Propose
 impl Group {
     /// Watches the leadership.
     #[must_use]
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
@@ -126,7 +126,7 @@ impl Group {
 
     /// The members that belong to a region.
     #[must_use]
-    pub fn nodes_in(&self, region: &RegionName) -> Vec<NodeId> {
+    pub(crate) fn nodes_in(&self, region: &RegionName) -> Vec<NodeId> {
         let members = self.membership.borrow();
         members.nodes.iter().filter(|(_, at)| at.region == region.as_str()).map(|(node_id, _)| *node_id).collect()
     }
@@ -139,7 +139,7 @@ impl Group {
 
     /// Watches the membership.
     #[must_use]
-    pub fn membership(&self) -> watch::Receiver<Membership> {
+    pub(crate) fn membership(&self) -> watch::Receiver<Membership> {
         self.membership.clone()
     }
 
@@ -186,7 +186,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, or the change is not committed.
-    pub async fn add_learner(&self, node_id: NodeId, at: Address) -> Result<(), ProposeError> {
+    pub(crate) async fn add_learner(&self, node_id: NodeId, at: Address) -> Result<(), ProposeError> {
         if self.members().nodes.get(&node_id) == Some(&at) {
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, the promoted node is not a member, or the change is not committed.
-    pub async fn promote_and_remove(
+    pub(crate) async fn promote_and_remove(
         &self,
         promote: Option<NodeId>,
         remove: Option<NodeId>,
@@ -216,7 +216,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, or the change is not committed.
-    pub async fn move_member(&self, node_id: NodeId, at: Address) -> Result<(), ProposeError> {
+    pub(crate) async fn move_member(&self, node_id: NodeId, at: Address) -> Result<(), ProposeError> {
         self.change(ChangeMembers::SetNodes(BTreeMap::from([(node_id, Arc::new(at))])), true).await
     }
 
@@ -224,7 +224,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, the member is a voter, or the change is not committed.
-    pub async fn remove_learner(&self, node_id: NodeId) -> Result<(), ProposeError> {
+    pub(crate) async fn remove_learner(&self, node_id: NodeId) -> Result<(), ProposeError> {
         if !self.members().nodes.contains_key(&node_id) {
             return Ok(());
         }
@@ -235,7 +235,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, one of them is not a member, or the change is not committed.
-    pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ProposeError> {
+    pub(crate) async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ProposeError> {
         self.change(ChangeMembers::ReplaceAllVoters(voters), true).await
     }
 
@@ -244,7 +244,7 @@ impl Group {
     ///
     /// # Errors
     /// If this node does not lead, or a change is not committed. A repeated call continues.
-    pub async fn remove_members(
+    pub(crate) async fn remove_members(
         &self,
         leaving: &BTreeSet<NodeId>,
         demoted: &BTreeSet<NodeId>,
@@ -268,7 +268,7 @@ impl Group {
     /// # Errors
     /// If this node does not lead or the other one is no voter that responds; indefinite if the other one does not lead in time,
     /// since it still may.
-    pub async fn transfer_to(&self, node_id: NodeId) -> Result<(), ProposeError> {
+    pub(crate) async fn transfer_to(&self, node_id: NodeId) -> Result<(), ProposeError> {
         let now = self.leader();
         if now.leader == Some(node_id) {
             return Ok(());

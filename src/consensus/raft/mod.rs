@@ -47,21 +47,22 @@ mod timers;
 mod types;
 
 pub(crate) use abridgement::{Abridger, Unabridger};
-pub use gauges::Gauges;
-pub use group::{Group, GroupSettings, LogProgress, Membership};
-pub use leadership::Leadership;
-pub use log_thread::{LogHandle, LogThread};
-pub use proposal_scope::propose_together;
-pub use quorum_recovery::RecoveredGroup;
+pub(crate) use gauges::Gauges;
+pub use group::{Group, Membership};
+pub(crate) use group::{GroupSettings, LogProgress};
+pub(crate) use leadership::Leadership;
+pub(crate) use log_thread::{LogHandle, LogThread};
+pub(crate) use proposal_scope::propose_together;
+pub(crate) use quorum_recovery::RecoveredGroup;
 pub(crate) use quorum_recovery::longest_retention_of;
 pub use raft_service::PeerMessageError;
 #[doc(hidden)]
 pub use raft_service::count_append_entries;
-pub use types::{Address, NodeId};
+pub(crate) use types::{Address, NodeId};
 
 /// How soon an operation has to enter the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
+pub(crate) enum Urgency {
     /// At once.
     Immediate,
     /// It was sent on a beat, and no call waits for it. It waits for those that more distant nodes have sent on the same

@@ -13,7 +13,7 @@ thread_local! {
 }
 
 /// Runs `work`, which polls calls. Idle batchers take their proposals when it has returned.
-pub fn propose_together<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn propose_together<T>(work: impl FnOnce() -> T) -> T {
     let _scope = Scope { outer: DEFERRED.replace(Some(Vec::new())) };
     work()
 }

@@ -34,7 +34,7 @@ use crate::storage::store::{GroupStore, LogBatch, LogStore, StoreError};
 const READ_ENTRIES: u64 = 64;
 
 /// The state of a group as recovered from a data directory.
-pub struct RecoveredGroup {
+pub(crate) struct RecoveredGroup {
     group: GroupId,
     last: EntryId,
     members: Members,
@@ -69,7 +69,7 @@ impl RecoveredGroup {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn read(group: GroupId, log: &LogStore, store: &GroupStore) -> Result<Option<Self>, StoreError> {
+    pub(crate) fn read(group: GroupId, log: &LogStore, store: &GroupStore) -> Result<Option<Self>, StoreError> {
         let state = store.state()?.unwrap_or_default();
         let (ends, applied) = (LogBounds::read(group, log)?, state.applied.as_ref().map(entry_id_from));
         ends.check_applied(group, applied)?;
@@ -151,56 +151,56 @@ impl RecoveredGroup {
 
     /// The group's id.
     #[must_use]
-    pub fn group(&self) -> GroupId {
+    pub(crate) fn group(&self) -> GroupId {
         self.group
     }
 
     /// The members, voters and learners.
     #[must_use]
-    pub fn members(&self) -> BTreeMap<NodeId, Address> {
+    pub(crate) fn members(&self) -> BTreeMap<NodeId, Address> {
         self.members.nodes().map(|(node_id, at)| (*node_id, Address::clone(at))).collect()
     }
 
     /// The latest epoch that was opened for any home.
     #[must_use]
-    pub fn epoch(&self) -> Epoch {
+    pub(crate) fn epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// The homes of a global group.
     #[must_use]
-    pub fn homes(&self) -> &BTreeSet<HomeId> {
+    pub(crate) fn homes(&self) -> &BTreeSet<HomeId> {
         &self.homes
     }
 
     /// The highest incarnation that the region had in a cluster of several.
     #[must_use]
-    pub fn incarnation(&self) -> u64 {
+    pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
     /// Log time.
     #[must_use]
-    pub fn log_time(&self) -> LogTime {
+    pub(crate) fn log_time(&self) -> LogTime {
         self.log_time
     }
 
     /// The longest retention of any policy so far, in milliseconds, and the name of the policy. `None` if this group
     /// has no policies.
     #[must_use]
-    pub fn longest_retention(&self) -> Option<&(u64, String)> {
+    pub(crate) fn longest_retention(&self) -> Option<&(u64, String)> {
         self.longest_retention.as_ref()
     }
 
     /// The registered regions. Only partition 0 has any.
     #[must_use]
-    pub fn regions(&self) -> &Regions {
+    pub(crate) fn regions(&self) -> &Regions {
         &self.cluster_config.regions
     }
 
     /// The cluster configuration. Only partition 0 has one.
     #[must_use]
-    pub fn cluster_config(&self) -> &cluster_config::ClusterConfig {
+    pub(crate) fn cluster_config(&self) -> &cluster_config::ClusterConfig {
         &self.cluster_config
     }
 
@@ -209,7 +209,7 @@ impl RecoveredGroup {
     ///
     /// # Errors
     /// If openraft refuses the node as a member.
-    pub fn append_restart(
+    pub(crate) fn append_restart(
         &self,
         (me, at): (NodeId, Address),
         operations: Vec<LogOperation>,

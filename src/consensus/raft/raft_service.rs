@@ -145,7 +145,7 @@ impl Group {
     /// Appends the leader's entries. Each request is answered once its entries are synced to disk. Requests may be sent
     /// without waiting for replies; replies keep their order. The stream ends with the requests, or after the first
     /// reply other than `Flushed`.
-    pub fn peer_append(
+    pub(crate) fn peer_append(
         &self,
         requests: impl Stream<Item = v1::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<v1::AppendReply, PeerMessageError>> {
@@ -175,7 +175,7 @@ impl Group {
     ///
     /// # Errors
     /// If the group has stopped, or the message cannot be decoded.
-    pub async fn peer_vote(&self, message: v1::VoteRequest) -> Result<v1::VoteReply, PeerMessageError> {
+    pub(crate) async fn peer_vote(&self, message: v1::VoteRequest) -> Result<v1::VoteReply, PeerMessageError> {
         self.require_running()?;
         let request = VoteRequest {
             vote: vote_of(&message.vote.ok_or_else(|| missing_field("vote"))?),
@@ -201,7 +201,7 @@ impl Group {
     ///
     /// # Errors
     /// If the group has stopped, or the message cannot be decoded.
-    pub async fn peer_transfer(
+    pub(crate) async fn peer_transfer(
         &self,
         message: v1::TransferLeaderRequest,
     ) -> Result<v1::TransferLeaderReply, PeerMessageError> {

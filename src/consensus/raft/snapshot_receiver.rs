@@ -87,7 +87,7 @@ impl Group {
     /// Receives a snapshot whose header is already read. The first answer contains the position from which `parts` must
     /// start, or states that the snapshot is not needed; the last one states that it is installed. Dropping the stream
     /// of answers aborts the transfer; a later call for the same snapshot continues from there.
-    pub fn peer_snapshot<S>(&self, header: SnapshotHeader, parts: S) -> BoxStream<'static, ProgressResult>
+    pub(crate) fn peer_snapshot<S>(&self, header: SnapshotHeader, parts: S) -> BoxStream<'static, ProgressResult>
     where
         S: Stream<Item = Result<SnapshotPart, Status>> + Send + Unpin + 'static,
     {

@@ -20,7 +20,7 @@ impl Group {
     ///
     /// # Errors
     /// If the disk fails, stored data is damaged, or a group does not start.
-    pub async fn start_all(
+    pub(crate) async fn start_all(
         groups: Vec<(GroupStore, ApplyHooks)>,
         settings: &GroupSettings,
         log: &LogHandle,

@@ -41,14 +41,14 @@ pub struct Address {
 impl Address {
     /// Returns the message for other nodes.
     #[must_use]
-    pub fn node(&self, node_id: NodeId) -> Node {
+    pub(crate) fn node(&self, node_id: NodeId) -> Node {
         let Self { peer, api, disk, region } = self.clone();
         Node { node_id, peer, api, disk, region }
     }
 
     /// Returns the message that is stored.
     #[must_use]
-    pub fn stored(&self, node_id: NodeId) -> pb::NodeAddress {
+    pub(crate) fn stored(&self, node_id: NodeId) -> pb::NodeAddress {
         let Self { peer, api, disk, region } = self.clone();
         pb::NodeAddress { node_id, address: peer, api, disk, region }
     }
@@ -69,7 +69,7 @@ impl From<&pb::NodeAddress> for Address {
 }
 
 /// The id of a node.
-pub type NodeId = u64;
+pub(crate) type NodeId = u64;
 /// The leader that proposed an entry.
 pub(crate) type Leader = LeaderId<u64, NodeId>;
 /// The position of an entry in the log.

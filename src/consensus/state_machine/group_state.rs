@@ -55,7 +55,7 @@ pub struct GroupState {
 }
 
 /// The homes of a partition in the global group.
-pub type GlobalHomes = BTreeMap<HomeId, Home>;
+pub(crate) type GlobalHomes = BTreeMap<HomeId, Home>;
 
 impl GroupState {
     /// The index of the last applied entry.
@@ -67,19 +67,19 @@ impl GroupState {
     /// The time by which records expire and lost epochs stop hiding keys, at the log time `now`. It is behind that for a
     /// while after an accepted jump of the clock.
     #[must_use]
-    pub fn expiry_time_at(&self, now: LogTime) -> LogTime {
+    pub(crate) fn expiry_time_at(&self, now: LogTime) -> LogTime {
         self.clock_jumps.expiry_time(now)
     }
 
     /// [`GroupState::expiry_time_at`] the applied log time.
     #[must_use]
-    pub fn expiry_time(&self) -> LogTime {
+    pub(crate) fn expiry_time(&self) -> LogTime {
         self.expiry_time_at(self.log_time)
     }
 
     /// For how many more milliseconds a restore may hide keys, so that their grants are flagged.
     #[must_use]
-    pub fn restore_hides_for_ms(&self) -> u64 {
+    pub(crate) fn restore_hides_for_ms(&self) -> u64 {
         let ended = self.global_homes.values().flat_map(|home| &home.ended);
         let restored = ended
             .filter(|ended| ended.lost.as_ref().is_some_and(|lost| matches!(lost.cause, LossCause::Restored { .. })));
@@ -112,26 +112,26 @@ impl GroupState {
 
     /// Whether any home has a stream to other regions.
     #[must_use]
-    pub fn has_streams(&self) -> bool {
+    pub(crate) fn has_streams(&self) -> bool {
         self.homes.values().any(RegionalHome::has_streams)
     }
 
     /// Whether an outbox still has a mutation that it had in an earlier state.
     #[must_use]
-    pub fn has_outbox_of(&self, earlier: &Self) -> bool {
+    pub(crate) fn has_outbox_of(&self, earlier: &Self) -> bool {
         earlier.homes.iter().any(|(name, then)| self.home(name).has_outbox_of(then))
     }
 
     /// The number of the next cluster key.
     #[must_use]
-    pub fn next_cluster_key(&self) -> u32 {
+    pub(crate) fn next_cluster_key(&self) -> u32 {
         self.cluster_keys.first().map_or(1, |key| key.id.saturating_add(1))
     }
 
     /// Whether the region was ever restored from one data directory, so that it lacked some of its grants at least for
     /// a while.
     #[must_use]
-    pub fn is_restored(&self) -> bool {
+    pub(crate) fn is_restored(&self) -> bool {
         self.homes.values().any(|home| home.hides_until > LogTime::default())
     }
 

@@ -8,7 +8,7 @@ use crate::storage::store::StoreError;
 
 /// Logs a broken invariant and raises its alert. Returns the error that states it.
 #[cold]
-pub fn report_broken(group: GroupId, invariant: Invariant) -> StoreError {
+pub(crate) fn report_broken(group: GroupId, invariant: Invariant) -> StoreError {
     metrics::count_hazard(Hazard::BrokenInvariant);
     tracing::error!(%group, invariant, "an invariant is broken");
     StoreError::Broken(invariant)
@@ -18,7 +18,7 @@ pub fn report_broken(group: GroupId, invariant: Invariant) -> StoreError {
 ///
 /// # Errors
 /// If it does not hold. It has been reported then.
-pub fn require_invariant(group: GroupId, holds: bool, invariant: Invariant) -> Result<(), StoreError> {
+pub(crate) fn require_invariant(group: GroupId, holds: bool, invariant: Invariant) -> Result<(), StoreError> {
     if holds { Ok(()) } else { Err(report_broken(group, invariant)) }
 }
 

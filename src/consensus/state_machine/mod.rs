@@ -57,12 +57,13 @@ use crate::storage::codec::batch::{Batch, LogOperation};
 use crate::storage::codec::pb;
 use crate::storage::store::{GroupBatch, GroupStore, StoreError};
 
-pub use apply_hooks::{ApplyHooks, ChangedKey};
-pub use group_state::{GlobalHomes, GroupState};
-pub use invariants::{report_broken, require_invariant};
-pub use outcome_feed::{OutcomeFeed, PositionGone};
-pub use regional_home::RegionalHome;
-pub use state_reader::StateReader;
+pub(crate) use apply_hooks::{ApplyHooks, ChangedKey};
+pub(crate) use group_state::GlobalHomes;
+pub(crate) use group_state::GroupState;
+pub(crate) use invariants::{report_broken, require_invariant};
+pub(crate) use outcome_feed::{OutcomeFeed, PositionGone};
+pub(crate) use regional_home::RegionalHome;
+pub(crate) use state_reader::StateReader;
 
 /// A run of entries is written after this many bytes, so that the first replies do not wait for the last.
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -94,7 +95,7 @@ pub enum OperationReply {
 }
 
 /// The state machine of one group.
-pub struct StateMachine {
+pub(crate) struct StateMachine {
     store: GroupStore,
     state: GroupState,
     reader: Arc<StateReader>,
@@ -125,7 +126,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn open(store: GroupStore, hooks: ApplyHooks, region: RegionName) -> Result<Self, StoreError> {
+    pub(crate) fn open(store: GroupStore, hooks: ApplyHooks, region: RegionName) -> Result<Self, StoreError> {
         let reader = Arc::new(StateReader::open(store.clone())?);
         let state = GroupState::clone(&reader.state());
         let (unwritten, record_cache) = (Unwritten::default(), RecordCache::default());
@@ -134,13 +135,13 @@ impl StateMachine {
 
     /// The state with all applied entries, written or not.
     #[must_use]
-    pub const fn state(&self) -> &GroupState {
+    pub(crate) const fn state(&self) -> &GroupState {
         &self.state
     }
 
     /// The written state, for readers.
     #[must_use]
-    pub const fn reader(&self) -> &Arc<StateReader> {
+    pub(crate) const fn reader(&self) -> &Arc<StateReader> {
         &self.reader
     }
 
@@ -149,7 +150,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn apply(
+    pub(crate) fn apply(
         &mut self,
         position: pb::LogId,
         batch: &Batch,
@@ -182,7 +183,11 @@ impl StateMachine {
     ///
     /// # Errors
     /// If the entry is not the next one.
-    pub fn apply_members(&mut self, position: pb::LogId, members: Option<pb::Membership>) -> Result<(), StoreError> {
+    pub(crate) fn apply_members(
+        &mut self,
+        position: pb::LogId,
+        members: Option<pb::Membership>,
+    ) -> Result<(), StoreError> {
         if members.is_some() {
             self.state.membership =
                 Some(Arc::new(pb::StoredMembership { log_id: Some(position), membership: members }));
@@ -257,7 +262,7 @@ impl StateMachine {
 
     /// Whether so much was applied that it should be written before the next entry.
     #[must_use]
-    pub fn is_write_due(&self) -> bool {
+    pub(crate) fn is_write_due(&self) -> bool {
         self.unwritten.batch.bytes() > CHUNK_BYTES || self.unwritten.changes.len() > limits::MAX_BATCH_OPERATIONS
     }
 
@@ -265,7 +270,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn write(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn write(&mut self) -> Result<(), StoreError> {
         let Unwritten { mut batch, usage, changes, has_config_rows, entry_index: _, operations, started_at } =
             std::mem::take(&mut self.unwritten);
         batch.put_state(|bytes| self.state.encode_to(bytes));
@@ -290,7 +295,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// If it is older than the applied one.
-    pub fn replace(&mut self, state: GroupState) -> Result<(), StoreError> {
+    pub(crate) fn replace(&mut self, state: GroupState) -> Result<(), StoreError> {
         let is_later = state.position() >= self.state.position() && state.log_time >= self.state.log_time;
         require_invariant(self.store.id(), is_later, "a snapshot never takes the state back")?;
         self.state = state;

@@ -23,11 +23,11 @@ const CHUNK_BYTES: usize = CHUNK_EVENTS * size_of::<Event>() + CHUNK_TEXT_BYTES;
 const MAX_CHECKED_EVENTS: usize = 8_192;
 
 /// The feed of one partition.
-pub struct OutcomeFeed(RwLock<Ring>);
+pub(crate) struct OutcomeFeed(RwLock<Ring>);
 
 /// The feed lacks events after the position that a reader named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PositionGone;
+pub(crate) struct PositionGone;
 
 struct Ring {
     chunks: VecDeque<Chunk>,
@@ -122,7 +122,7 @@ impl OutcomeFeed {
 
     /// The last entry whose events readers get.
     #[must_use]
-    pub fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.0.read().unwrap_or_else(PoisonError::into_inner).published
     }
 
@@ -131,7 +131,7 @@ impl OutcomeFeed {
     ///
     /// # Errors
     /// If some of these events were evicted, or were applied before this process started.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         tenant: &TenantId,
         after: u64,

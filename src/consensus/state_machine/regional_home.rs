@@ -78,7 +78,7 @@ impl Outbox {
 impl RegionalHome {
     /// The first position of a stream whose mutation is still in the outbox.
     #[must_use]
-    pub fn outbox_first(&self, epoch: Epoch) -> u64 {
+    pub(crate) fn outbox_first(&self, epoch: Epoch) -> u64 {
         self.outboxes.get(&epoch).map_or(1, |outbox| outbox.first)
     }
 
@@ -86,7 +86,7 @@ impl RegionalHome {
     /// only after the region was restored, since it then lacks some of its grants, and until the retention of those has
     /// passed.
     #[must_use]
-    pub fn earlier_epochs(&self, mint: Epoch, now: LogTime) -> EarlierEpochs {
+    pub(crate) fn earlier_epochs(&self, mint: Epoch, now: LogTime) -> EarlierEpochs {
         let is_hidden = Some(mint) < self.epochs.open && now <= self.hides_until;
         if is_hidden { EarlierEpochs::Lost } else { EarlierEpochs::Settled }
     }
@@ -94,7 +94,7 @@ impl RegionalHome {
     /// For a single-region home that was restored: the epoch that began then, the time, and for how many milliseconds
     /// after it a key's record may be missing.
     #[must_use]
-    pub fn last_restore(&self) -> Option<(Epoch, LogTime, u64)> {
+    pub(crate) fn last_restore(&self) -> Option<(Epoch, LogTime, u64)> {
         let epoch =
             self.epochs.open.filter(|_| self.epochs.is_single_region() && self.hides_until > LogTime::default())?;
         // The number of that epoch is the time of the restore.
@@ -107,7 +107,12 @@ impl RegionalHome {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn has_written(&self, id: &StreamId, merged: MergedStream, store: &GroupStore) -> Result<bool, StoreError> {
+    pub(crate) fn has_written(
+        &self,
+        id: &StreamId,
+        merged: MergedStream,
+        store: &GroupStore,
+    ) -> Result<bool, StoreError> {
         let is_same = |epoch: Epoch| epoch == id.epoch && self.epochs.incarnation == id.incarnation;
         let Some((_, head, outbox)) = self.streams().find(|(epoch, ..)| is_same(*epoch)) else { return Ok(true) };
         let unmerged = merged.watermark.saturating_add(1);

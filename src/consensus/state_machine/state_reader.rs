@@ -18,7 +18,7 @@ use crate::rules::reservation::{KeyCommand, KeyContext, KeyReply, Record, decide
 use crate::storage::store::{GroupBatch, GroupStore, StoreError};
 
 /// The applied state of a group.
-pub struct StateReader {
+pub(crate) struct StateReader {
     store: GroupStore,
     state: RwLock<Arc<GroupState>>,
     usages: RwLock<PartitionUsage>,
@@ -54,7 +54,7 @@ impl StateReader {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn load(&self) -> Result<GroupState, StoreError> {
+    pub(crate) fn load(&self) -> Result<GroupState, StoreError> {
         let stored = self.store.state()?;
         let (is_counted, is_indexed) =
             stored.as_ref().map_or((true, true), |stored| (stored.usage_counted, stored.unfinished_indexed));
@@ -94,24 +94,24 @@ impl StateReader {
 
     /// The state without the records.
     #[must_use]
-    pub fn state(&self) -> Arc<GroupState> {
+    pub(crate) fn state(&self) -> Arc<GroupState> {
         Arc::clone(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The column family with the group's records and envelopes.
     #[must_use]
-    pub const fn store(&self) -> &GroupStore {
+    pub(crate) const fn store(&self) -> &GroupStore {
         &self.store
     }
 
     /// The recent outcomes of the group's keys. Empty in a global group.
     #[must_use]
-    pub const fn feed(&self) -> &OutcomeFeed {
+    pub(crate) const fn feed(&self) -> &OutcomeFeed {
         &self.feed
     }
 
     /// Reads the usage of keys.
-    pub fn usages<T>(&self, read: impl FnOnce(&PartitionUsage) -> T) -> T {
+    pub(crate) fn usages<T>(&self, read: impl FnOnce(&PartitionUsage) -> T) -> T {
         read(&self.usages.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -133,7 +133,7 @@ impl StateReader {
     }
 
     /// Reads the region's votes.
-    pub fn votes<T>(&self, read: impl FnOnce(&VoteTable) -> T) -> T {
+    pub(crate) fn votes<T>(&self, read: impl FnOnce(&VoteTable) -> T) -> T {
         read(&self.votes.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -147,7 +147,7 @@ impl StateReader {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn preview(
+    pub(crate) fn preview(
         &self,
         key: &RecordKey,
         endpoint: &EndpointName,
@@ -167,13 +167,13 @@ impl StateReader {
 
     /// The expiry time from which the next sweep continues.
     #[must_use]
-    pub fn sweep_position(&self) -> LogTime {
+    pub(crate) fn sweep_position(&self) -> LogTime {
         LogTime::from_unix_ms(self.sweep_position.load(Ordering::Relaxed))
     }
 
     /// Changes the expiry time from which the next sweep continues. At 0, it checks again the records that earlier
     /// sweeps kept.
-    pub fn set_sweep_position(&self, next: LogTime) {
+    pub(crate) fn set_sweep_position(&self, next: LogTime) {
         self.sweep_position.store(next.unix_ms(), Ordering::Relaxed);
     }
 }

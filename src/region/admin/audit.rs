@@ -19,7 +19,12 @@ impl<'a> AuditLogs<'a> {
     ///
     /// # Errors
     /// When stored data cannot be read.
-    pub fn entries(self, partition: PartitionId, from: u64, limit: usize) -> Result<Option<Vec<AuditEntry>>, Failure> {
+    pub(crate) fn entries(
+        self,
+        partition: PartitionId,
+        from: u64,
+        limit: usize,
+    ) -> Result<Option<Vec<AuditEntry>>, Failure> {
         let Some(group) = self.group_of(partition) else {
             return Ok((usize::from(partition.0) == self.region.partitions.len()).then(Vec::new));
         };
@@ -31,7 +36,7 @@ impl<'a> AuditLogs<'a> {
 
     /// The number that the next entry of a partition's audit log gets. Partitions are numbered as for [`Self::entries`].
     #[must_use]
-    pub fn next_number(self, partition: PartitionId) -> u64 {
+    pub(crate) fn next_number(self, partition: PartitionId) -> u64 {
         self.group_of(partition).map_or(0, |group| group.state().next_audit)
     }
 

@@ -15,20 +15,20 @@ use crate::storage::store::{self, LiveCopy};
 
 /// Backups of this node.
 #[derive(Clone, Copy)]
-pub struct Backups<'a> {
+pub(crate) struct Backups<'a> {
     pub(in crate::region) region: &'a Region,
 }
 
 impl Backups<'_> {
     /// Whether only backups protect the cluster from the loss of a region.
     #[must_use]
-    pub fn are_needed(self) -> bool {
+    pub(crate) fn are_needed(self) -> bool {
         self.region.registry().regions().values().filter(|region| region.state != RegionState::Removed).count() <= 1
     }
 
     /// Whether the cluster can be restored from the data of this node. It cannot while it gets its second region.
     #[must_use]
-    pub fn is_restorable(self) -> bool {
+    pub(crate) fn is_restorable(self) -> bool {
         let (regions, members) = (self.region.registry().regions(), self.region.registry().global_members().nodes);
         let first = self.region.settings.regions.first().map(RegionName::as_str);
         (self.region.is_single_region() && self.region.cluster_config().regions.is_empty())
@@ -41,7 +41,7 @@ impl Backups<'_> {
     ///
     /// # Errors
     /// When no majority of the regions answers before `until`.
-    pub async fn catch_up_global_groups(self, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn catch_up_global_groups(self, until: Monotonic) -> Result<(), Failure> {
         let Some(global) = self.region.global() else { return Ok(()) };
         let reads = self.region.partition_count().all().map(|partition| global.propose(partition, None, until));
         try_join_all(reads).await.map(drop).map_err(from_propose_error)
@@ -51,7 +51,7 @@ impl Backups<'_> {
     ///
     /// # Errors
     /// When the disk fails, or is nearly full.
-    pub async fn copy_data(self) -> Result<Option<LiveCopy>, Failure> {
+    pub(crate) async fn copy_data(self) -> Result<Option<LiveCopy>, Failure> {
         self.region.store.copy_applied().await.map_err(|error| storage_failure(&error))
     }
 
@@ -81,7 +81,7 @@ impl Backups<'_> {
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn confirm(self, created_unix_ms: u64) -> Result<(), Failure> {
+    pub(crate) async fn confirm(self, created_unix_ms: u64) -> Result<(), Failure> {
         let (store, created_unix_ms) = (Arc::clone(&self.region.store), created_unix_ms.min(clock::wall_unix_ms()));
         let written = platform::run_blocking(move || store.set_last_backup(created_unix_ms)).await;
         written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
@@ -89,7 +89,7 @@ impl Backups<'_> {
 
     /// The age of the last confirmed backup of this node, if the cluster has backups.
     #[must_use]
-    pub fn age_ms(self) -> Option<u64> {
+    pub(crate) fn age_ms(self) -> Option<u64> {
         let created = self.region.store.backup_record().last_unix_ms.filter(|_| self.is_restorable())?;
         Some(clock::wall_unix_ms().saturating_sub(created))
     }

@@ -46,7 +46,7 @@ impl<'a> Reports<'a> {
     ///
     /// # Errors
     /// If as many are running as may.
-    pub fn permit(self) -> Result<OwnedSemaphorePermit, Failure> {
+    pub(crate) fn permit(self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.region.reports.permits).try_acquire_owned().map_err(|_| overloaded(Overload::Reports))
     }
 
@@ -54,7 +54,7 @@ impl<'a> Reports<'a> {
     ///
     /// # Errors
     /// If this node does not know the policies yet, or the store cannot be read.
-    pub fn evidence(self, scope: Scope, days: Range<Day>) -> Result<(Evidence, bool), Failure> {
+    pub(crate) fn evidence(self, scope: Scope, days: Range<Day>) -> Result<(Evidence, bool), Failure> {
         let policies = self.region.config().policy_set()?;
         let logs = self.exercise_logs()?;
         let exercises = logs.iter().flat_map(ExerciseLog::exercises).cloned().collect();

@@ -22,7 +22,7 @@ use crate::storage::store::StoredRow;
 
 /// The way from a single region to several.
 #[derive(Clone, Copy)]
-pub struct Expansion<'a> {
+pub(crate) struct Expansion<'a> {
     pub(in crate::region) region: &'a Region,
 }
 
@@ -33,20 +33,20 @@ impl<'a> Expansion<'a> {
 
     /// Whether this region was ever the only one.
     #[must_use]
-    pub fn was_single_region(self) -> bool {
+    pub(crate) fn was_single_region(self) -> bool {
         self.region.config.client.owner.was_single_region
     }
 
     /// Whether a region is being added, and this node has to be restarted before it can take part in the global groups.
     #[must_use]
-    pub fn needs_restart(self) -> bool {
+    pub(crate) fn needs_restart(self) -> bool {
         self.region.global.is_none()
             && (self.region.is_excluded.load(Ordering::Relaxed) || !self.region.cluster_config().regions.is_empty())
     }
 
     /// Called when another node refers to a global group. If this node has none, it was disconnected while regions were
     /// added, or its disk is from before: it stops serving, since another region may act by now.
-    pub fn stop_if_excluded(self) {
+    pub(crate) fn stop_if_excluded(self) {
         if self.region.global.is_some() {
             return;
         }
@@ -60,21 +60,21 @@ impl<'a> Expansion<'a> {
 
     /// Whether the global group decides the cluster configuration, as far as this node has applied it.
     #[must_use]
-    pub fn has_global_config(self) -> bool {
+    pub(crate) fn has_global_config(self) -> bool {
         let group = self.region.config.client.group();
         group.id().is_global() && !group.state().cluster_keys.is_empty()
     }
 
     /// Whether this node serves partition 0, whose leader executes the steps of this module.
     #[must_use]
-    pub fn leads_first_partition(self) -> bool {
+    pub(crate) fn leads_first_partition(self) -> bool {
         self.first_partition().is_some_and(|first| first.slot.is_serving())
     }
 
     /// The voters that create the global groups. Empty if that is not decided, or if the cluster was created with
     /// several regions.
     #[must_use]
-    pub fn global_founders(self) -> BTreeMap<NodeId, Address> {
+    pub(crate) fn global_founders(self) -> BTreeMap<NodeId, Address> {
         let state = self.first_partition().map(|first| first.group.state()).unwrap_or_default();
         state.founders.iter().map(|node| (node.node_id, node.into())).collect()
     }
@@ -83,7 +83,7 @@ impl<'a> Expansion<'a> {
     ///
     /// # Errors
     /// If this node does not lead partition 0, or there is no outcome.
-    pub async fn start(self, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn start(self, until: Monotonic) -> Result<(), Failure> {
         let Some(first) = self.first_partition() else { return Ok(()) };
         let _leader = first.wait_for_leader(until).await?;
         first.propose(LogOperation::PrepareExpansion).await.map(drop)
@@ -94,7 +94,7 @@ impl<'a> Expansion<'a> {
     ///
     /// # Errors
     /// If there is no outcome. Another call repeats the copy.
-    pub async fn copy_config(self, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn copy_config(self, until: Monotonic) -> Result<(), Failure> {
         let (Some(first), Some(global)) = (self.first_partition(), &self.region.global) else { return Ok(()) };
         let _leader = first.wait_for_leader(until).await?;
         copy_traffic(first, global, until).await?;
@@ -113,7 +113,7 @@ impl<'a> Expansion<'a> {
     /// between regions depends on these, so a node that does not know yet reports them as missing. `None` if they are
     /// complete.
     #[must_use]
-    pub fn backfill_pending(self) -> Option<String> {
+    pub(crate) fn backfill_pending(self) -> Option<String> {
         if self.region.settings.regions.len() > 1 {
             // The cluster was created with several regions.
             return None;

@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 impl HomeAdmin<'_> {
     /// Whose new untagged keys would be in doubt if a region were lost now. None are in a single-region cluster.
     #[must_use]
-    pub fn exposure(self) -> Exposure {
+    pub(crate) fn exposure(self) -> Exposure {
         let (config, statuses) = (self.region.cluster_config(), self.statuses());
         let is_exposed = |fixed: &HomeId, since| {
             let mut homes = statuses.iter().filter(|status| status.name == *fixed).map(|status| &status.home);
@@ -41,7 +41,7 @@ impl HomeAdmin<'_> {
 
     /// The endpoints of critical policies that would refuse new keys. `None` while the policies cannot be read.
     #[must_use]
-    pub fn exposed_endpoints(self, exposure: &Exposure) -> Option<Vec<Target>> {
+    pub(crate) fn exposed_endpoints(self, exposure: &Exposure) -> Option<Vec<Target>> {
         let policies = self.region.config().policy_set().ok()?;
         let critical = policies.policies().values().filter(|policy| policy.complete.contract.is_stopped_by_doubt());
         let targets = critical.flat_map(|policy| &policy.targets);
@@ -50,7 +50,7 @@ impl HomeAdmin<'_> {
 
     /// Waits until every home follows the last switch to registration. Returns the number of those that do not yet,
     /// each counted once for each partition. The call does not wait for a home with an epoch in doubt.
-    pub async fn wait_for_registration(self) -> usize {
+    pub(crate) async fn wait_for_registration(self) -> usize {
         let until = clock::monotonic().plus(FOLLOW_TIMEOUT);
         let revision = Some(self.region.cluster_config().registration.revision());
         let is_behind = |status: &HomeStatus| status.home.voting.as_ref().map(|of| of.electorate.revision) < revision;

@@ -19,7 +19,7 @@ pub struct Health<'a> {
 impl Health<'_> {
     /// Why this node cannot answer for some partitions, one line for each. `None` if it can for all.
     #[must_use]
-    pub fn problems(self) -> Option<String> {
+    pub(crate) fn problems(self) -> Option<String> {
         let lines: Vec<String> =
             self.region.partitions.iter().filter_map(|partition| self.partition_problem(partition)).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
@@ -37,7 +37,7 @@ impl Health<'_> {
     /// A node that replaces a lost one at the same address is ready once that has no vote any more. Until then the region
     /// lacks a voter, and a rolling restart must not go on.
     #[must_use]
-    pub fn readiness_problem(self) -> Option<String> {
+    pub(crate) fn readiness_problem(self) -> Option<String> {
         let of_groups = self.region.all_groups().filter(|group| group.stop_reason().is_none()).find_map(|group| {
             let (id, members) = (group.id(), group.members());
             if !members.nodes.contains_key(&self.region.node_id()) {
@@ -55,21 +55,21 @@ impl Health<'_> {
     }
 
     /// Sets whether this node lacks entries that were committed while it did not run.
-    pub fn set_catching_up(self, is_catching_up: bool) {
+    pub(crate) fn set_catching_up(self, is_catching_up: bool) {
         self.region.is_catching_up.store(is_catching_up, Ordering::Relaxed);
     }
 
     /// How long another member may be away, at the recent load, and still catch up from this node's log. `None` if there
     /// is no other member.
     #[must_use]
-    pub fn max_absence(self) -> Option<Duration> {
+    pub(crate) fn max_absence(self) -> Option<Duration> {
         let until_scrubbed = self.region.settings.scrub_interval / limits::SCRUB_PATIENCE_DIVISOR;
         Some(self.region.all_groups().filter_map(Group::log_reach).min()?.min(until_scrubbed))
     }
 
     /// How long the log thread has been writing.
     #[must_use]
-    pub fn log_write_duration(self) -> Duration {
+    pub(crate) fn log_write_duration(self) -> Duration {
         self.region.groups().map(Group::log_write_duration).next().unwrap_or_default()
     }
 

@@ -27,13 +27,13 @@ type FixedHomes = BTreeSet<(HomeId, Option<u32>)>;
 impl Health<'_> {
     /// The health of the cluster, as this node sees it now.
     #[must_use]
-    pub fn judgement(self) -> Judgement {
+    pub(crate) fn judgement(self) -> Judgement {
         health::judge(&self.facts())
     }
 
     /// The majority that this node does not reach, if any. Cheap enough for every failed call.
     #[must_use]
-    pub fn missing_majority(self) -> Option<String> {
+    pub(crate) fn missing_majority(self) -> Option<String> {
         if !self.region.peers.has_absent_peer() {
             return None;
         }
@@ -43,13 +43,13 @@ impl Health<'_> {
 
     /// The members of the cluster, with their last replies.
     #[must_use]
-    pub fn nodes(self) -> Nodes {
+    pub(crate) fn nodes(self) -> Nodes {
         self.nodes_with(self.vitals())
     }
 
     /// What this node reports to the others.
     #[must_use]
-    pub fn vitals(self) -> Vitals {
+    pub(crate) fn vitals(self) -> Vitals {
         let region = self.region;
         let mut behind: BTreeMap<u64, u64> = BTreeMap::new();
         for (peer, entries) in region.groups().flat_map(|group| group.gauges().lag) {

@@ -28,7 +28,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A home in one partition, as applied by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HomeStatus {
+pub(crate) struct HomeStatus {
     /// Name of the home.
     pub name: HomeId,
     /// The partition.
@@ -51,7 +51,7 @@ pub struct HomeStatus {
 
 /// Replication progress of a stream, as applied by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamStatus {
+pub(crate) struct StreamStatus {
     /// Identifies the stream.
     pub id: StreamId,
     /// The partition.
@@ -75,7 +75,7 @@ impl HomeAdmin<'_> {
     ///
     /// # Errors
     /// When stored data cannot be read.
-    pub fn stream_statuses(self) -> Result<Vec<StreamStatus>, Failure> {
+    pub(crate) fn stream_statuses(self) -> Result<Vec<StreamStatus>, Failure> {
         let mut all = Vec::new();
         for partition in self.region.partitions.iter() {
             let Some(view) = &partition.global_view else { continue };
@@ -108,7 +108,7 @@ impl HomeAdmin<'_> {
 
     /// Returns every home in every partition. Empty in a single-region cluster.
     #[must_use]
-    pub fn statuses(self) -> Vec<HomeStatus> {
+    pub(crate) fn statuses(self) -> Vec<HomeStatus> {
         let mut all = Vec::new();
         for partition in self.region.partitions.iter() {
             let Some(view) = &partition.global_view else { continue };
@@ -138,7 +138,7 @@ impl HomeAdmin<'_> {
     ///
     /// # Errors
     /// When a proposal has no outcome. A repeated call declares the remaining epochs.
-    pub async fn declare_lost(
+    pub(crate) async fn declare_lost(
         self,
         region: &RegionName,
         signature: &Signature,
@@ -175,7 +175,12 @@ impl HomeAdmin<'_> {
     ///
     /// # Errors
     /// When a proposal has no outcome. A repeated call changes the remaining partitions.
-    pub async fn prefer_region(self, home: &HomeId, region: &RegionName, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn prefer_region(
+        self,
+        home: &HomeId,
+        region: &RegionName,
+        until: Monotonic,
+    ) -> Result<(), Failure> {
         let Some(global) = &self.region.global else { return Ok(()) };
         let may_act = |status: &HomeStatus| status.home.order.contains(region);
         let (homes, others): (Vec<_>, Vec<_>) =
@@ -208,7 +213,7 @@ impl HomeAdmin<'_> {
     ///
     /// # Errors
     /// When some partitions have not changed by `until`. A repeated call continues.
-    pub async fn set_global(self, home: &HomeId, is_global: bool, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn set_global(self, home: &HomeId, is_global: bool, until: Monotonic) -> Result<(), Failure> {
         let Some(global) = &self.region.global else { return Ok(()) };
         loop {
             let homes = self.statuses().into_iter().filter(|status| status.name == *home);
@@ -239,7 +244,7 @@ impl HomeAdmin<'_> {
     ///
     /// # Errors
     /// When a name is invalid.
-    pub fn request_next_epoch(self, want: &WantRequest) -> Result<(), IdError> {
+    pub(crate) fn request_next_epoch(self, want: &WantRequest) -> Result<(), IdError> {
         let home = HomeId::parse(&want.home)?;
         let partition = usize::try_from(want.partition).ok().and_then(|number| self.region.partitions.get(number));
         let Some(leader) = partition.and_then(|partition| partition.slot.leader()) else { return Ok(()) };
@@ -263,7 +268,7 @@ impl HomeAdmin<'_> {
     /// Waits until endpoints have the consistency of a policy revision in every home. Returns the number of homes that
     /// do not have it yet, each counted once for each partition. A home with an epoch in doubt cannot follow before
     /// that is settled, so the call does not wait for it.
-    pub async fn wait_for_consistency(self, revision: u32, until: Monotonic) -> usize {
+    pub(crate) async fn wait_for_consistency(self, revision: u32, until: Monotonic) -> usize {
         if self.region.global.is_none() || self.region.is_single_region() {
             return 0;
         }
@@ -285,7 +290,7 @@ impl HomeAdmin<'_> {
 
     /// Number of mutations of `local` keys that are not replicated yet, as far as this node has applied.
     #[must_use]
-    pub fn unreplicated_local(self) -> u64 {
+    pub(crate) fn unreplicated_local(self) -> u64 {
         let of_home = |partition: &Partition, home: &HomeId| partition.unreplicated_local(home).unwrap_or_default();
         let of_all = |partition: &Partition| {
             self.region.config.homes.all().iter().map(|home| of_home(partition, home)).sum::<u64>()

@@ -39,7 +39,7 @@ struct GroupValues<'a> {
 
 /// The gauges of this node.
 #[derive(Clone, Copy)]
-pub struct NodeGauges<'a> {
+pub(crate) struct NodeGauges<'a> {
     pub(in crate::region) region: &'a Region,
 }
 
@@ -51,7 +51,7 @@ impl NodeGauges<'_> {
 
     /// Writes the region's metrics. It never waits for the disk, but a page of many partitions and tenants takes too long for
     /// an async worker.
-    pub fn write(self, page: &mut Page) {
+    pub(crate) fn write(self, page: &mut Page) {
         let groups: Vec<GroupValues<'_>> = self.region.partitions.iter().map(read_group).collect();
         self.write_node(page);
         self.write_health(page);

@@ -1,19 +1,19 @@
 //! What operators read and change. Each file has a service that borrows the region, or a part of one.
 
-pub mod audit;
-pub mod backups;
-pub mod evidence;
-pub mod expansion;
+pub(crate) mod audit;
+pub(crate) mod backups;
+pub(crate) mod evidence;
+pub(crate) mod expansion;
 mod exposure;
-pub mod health;
+pub(crate) mod health;
 pub(crate) mod health_facts;
-pub mod homes;
+pub(crate) mod homes;
 mod lost_epochs;
-pub mod metrics;
-pub mod node;
-pub mod protection;
-pub mod region_registry;
-pub mod status;
-pub mod traffic;
-pub mod usage;
-pub mod verdicts;
+pub(crate) mod metrics;
+pub(crate) mod node;
+pub(crate) mod protection;
+pub(crate) mod region_registry;
+pub(crate) mod status;
+pub(crate) mod traffic;
+pub(crate) mod usage;
+pub(crate) mod verdicts;

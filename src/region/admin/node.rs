@@ -21,7 +21,7 @@ pub struct NodeAdmin<'a> {
 impl NodeAdmin<'_> {
     /// Status of this node and its groups.
     #[must_use]
-    pub fn status(self) -> Status {
+    pub(crate) fn status(self) -> Status {
         let health = self.region.health().judgement();
         let of_disk = || self.region.disk().check().err().map(|failure| failure.to_string());
         Status {
@@ -47,7 +47,7 @@ impl NodeAdmin<'_> {
     ///
     /// # Errors
     /// When there is no outcome; the failure says whether that is definite.
-    pub async fn rotate_cluster_key(
+    pub(crate) async fn rotate_cluster_key(
         self,
         signature: &Signature,
         end_running: bool,
@@ -83,7 +83,7 @@ impl NodeAdmin<'_> {
     ///
     /// # Errors
     /// When there is no outcome; the failure says whether that is definite.
-    pub async fn accept_clock(
+    pub(crate) async fn accept_clock(
         self,
         partition: PartitionId,
         signature: &Signature,

@@ -27,7 +27,7 @@ pub struct DataProtection<'a> {
 
 /// What one read of a group's keys has found.
 #[derive(Debug, Default)]
-pub struct RewritePage {
+pub(crate) struct RewritePage {
     /// The number of keys at its beginning that have nothing left to replace.
     pub passed: usize,
     /// The next replacements: as many as fit into a log entry.
@@ -57,7 +57,7 @@ impl RewritePage {
 
 /// The payloads of a group that are still to be checked.
 #[derive(Clone)]
-pub enum Payloads {
+pub(crate) enum Payloads {
     /// Those that the records of these keys name.
     Named(KeyQueue),
     /// The responses in a global group that no record names.
@@ -71,26 +71,26 @@ pub enum Payloads {
 
 /// The signature of a change that the cluster makes by itself.
 #[must_use]
-pub fn own_signature() -> Signature {
+pub(crate) fn own_signature() -> Signature {
     Signature { actor: "holdfast".into(), reason: "the nodes have a new root key".into() }
 }
 
 /// The command for such a change.
 #[must_use]
-pub fn own_command(change: ProtectionChange) -> ConfigCommand {
+pub(crate) fn own_command(change: ProtectionChange) -> ConfigCommand {
     ConfigCommand { signature: own_signature(), kind: ConfigChange::Protection(change) }
 }
 
 impl<'a> DataProtection<'a> {
     /// This node's root keys.
     #[must_use]
-    pub fn root_keys(self) -> &'a RootKeys {
+    pub(crate) fn root_keys(self) -> &'a RootKeys {
         &self.region.config.vaults.roots
     }
 
     /// The root key that the cluster uses, as far as this node has applied.
     #[must_use]
-    pub fn active_root_key(self) -> Option<RootKeyId> {
+    pub(crate) fn active_root_key(self) -> Option<RootKeyId> {
         self.region.cluster_config().protection.keyring.as_ref().map(|keyring| keyring.root.id)
     }
 
@@ -98,7 +98,7 @@ impl<'a> DataProtection<'a> {
     ///
     /// # Errors
     /// If it has not. The message says what to do.
-    pub fn require_root_key(self) -> Result<(), VaultError> {
+    pub(crate) fn require_root_key(self) -> Result<(), VaultError> {
         self.region.config.vaults.of(&self.region.cluster_config()).require_root_key()
     }
 
@@ -106,7 +106,7 @@ impl<'a> DataProtection<'a> {
     ///
     /// # Errors
     /// If stored data cannot be read.
-    pub async fn erasures(self, until_unix_ms: u64) -> Result<ErasureList, Failure> {
+    pub(crate) async fn erasures(self, until_unix_ms: u64) -> Result<ErasureList, Failure> {
         let cluster_id = self.region.settings.group.cluster_id.clone();
         let mut list = ErasureList { cluster_id, until_unix_ms, ..ErasureList::default() };
         let groups = self.region.all_groups().filter(|group| group.partition() == PartitionId(0));
@@ -117,13 +117,13 @@ impl<'a> DataProtection<'a> {
     }
 
     /// The progress that this node reports to others.
-    pub fn report(self) -> MutexGuard<'a, ProtectionReport> {
+    pub(crate) fn report(self) -> MutexGuard<'a, ProtectionReport> {
         self.region.protection_report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The group that decides on keys and cleanups.
     #[must_use]
-    pub fn config_group(self) -> &'a Group {
+    pub(crate) fn config_group(self) -> &'a Group {
         self.region.config.client.group()
     }
 
@@ -131,7 +131,7 @@ impl<'a> DataProtection<'a> {
     ///
     /// # Errors
     /// If the system has no randomness, or the present keys cannot be unwrapped.
-    pub fn rotation(self) -> Result<Option<KeyringChange>, Failure> {
+    pub(crate) fn rotation(self) -> Result<Option<KeyringChange>, Failure> {
         let (state, roots) = (self.config_group().state(), self.root_keys());
         if roots.first().is_none() || !state.cluster_config.version.has_data_protection() {
             return Ok(None);
@@ -144,21 +144,21 @@ impl<'a> DataProtection<'a> {
     ///
     /// # Errors
     /// If the system has no randomness.
-    pub fn missing_keys(self) -> Result<Option<KeyringChange>, Failure> {
+    pub(crate) fn missing_keys(self) -> Result<Option<KeyringChange>, Failure> {
         let seed = (self.region.settings.generate_secret)().map_err(no_keys)?;
         Ok(KeyMaker { config: &self.region.cluster_config(), roots: self.root_keys(), seed }.missing_keys())
     }
 
     /// A time that no completion which this node has applied is after. Each group has a log time of its own.
     #[must_use]
-    pub fn latest_time(self) -> LogTime {
+    pub(crate) fn latest_time(self) -> LogTime {
         let times = self.region.all_groups().map(|group| group.state().log_time);
         times.fold(LogTime::from_unix_ms(clock::wall_unix_ms()), LogTime::max)
     }
 
     /// Whether this node has a record of one of the keys. Blocks on the disk.
     #[must_use]
-    pub fn has_records(self, keys: &KeySelection) -> bool {
+    pub(crate) fn has_records(self, keys: &KeySelection) -> bool {
         let is_empty = |group: &Group| group.store().record_keys(Some(keys), 1).is_ok_and(|keys| keys.is_empty());
         !self.region.all_groups().all(is_empty)
     }
@@ -168,7 +168,7 @@ impl<'a> DataProtection<'a> {
     ///
     /// # Errors
     /// If stored data cannot be read or decrypted.
-    pub fn next_page(self, group: &Group, payloads: &mut Payloads) -> Result<Option<RewritePage>, Failure> {
+    pub(crate) fn next_page(self, group: &Group, payloads: &mut Payloads) -> Result<Option<RewritePage>, Failure> {
         let partition = self.region.partitions.by_id(group.partition())?;
         match payloads {
             Payloads::Named(keys) => {
@@ -195,7 +195,12 @@ impl<'a> DataProtection<'a> {
     ///
     /// # Errors
     /// If there is no outcome. The proposal can be repeated in any case.
-    pub async fn rewrite(self, group: GroupId, rewrites: Vec<KeyRewrite>, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn rewrite(
+        self,
+        group: GroupId,
+        rewrites: Vec<KeyRewrite>,
+        until: Monotonic,
+    ) -> Result<(), Failure> {
         let (partition, operation) =
             (self.region.partitions.by_id(group.partition())?, LogOperation::Rewrite(rewrites));
         match self.region.global().filter(|_| group.is_global()) {

@@ -10,7 +10,7 @@ use crate::rules::cluster_config::regions::{RegionEntry, RegionState, Regions, m
 
 /// The state of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RegionOverview {
+pub(crate) struct RegionOverview {
     /// Its name.
     pub name: RegionName,
     /// Its entry in the cluster configuration: its status, and whether it is a witness.
@@ -27,7 +27,7 @@ pub struct RegionOverview {
 
 /// The regions of the cluster.
 #[derive(Clone, Copy)]
-pub struct RegionRegistry<'a> {
+pub(crate) struct RegionRegistry<'a> {
     pub(in crate::region) region: &'a Region,
 }
 
@@ -35,7 +35,7 @@ impl RegionRegistry<'_> {
     /// The regions, by name. Until one is added or removed, they are those that the cluster was created with. Empty in
     /// a single-region cluster to which no region was ever added.
     #[must_use]
-    pub fn regions(self) -> Regions {
+    pub(crate) fn regions(self) -> Regions {
         let known = self.region.cluster_config().regions.clone();
         if !known.is_empty() || self.region.global.is_none() {
             return known;
@@ -56,7 +56,7 @@ impl RegionRegistry<'_> {
 
     /// The state of each region.
     #[must_use]
-    pub fn overviews(self) -> Vec<RegionOverview> {
+    pub(crate) fn overviews(self) -> Vec<RegionOverview> {
         let members = self.global_members();
         let replicas = self.region.global.iter().flat_map(|global| global.replicas());
         let voters = voters_of_all(replicas.map(|replica| replica.group().members()));

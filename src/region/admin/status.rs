@@ -7,7 +7,7 @@ use crate::reports::health::Judgement;
 
 /// The status of a node.
 #[derive(Clone, Debug)]
-pub struct Status {
+pub(crate) struct Status {
     /// The permanent name of the cluster.
     pub cluster_id: String,
     /// The number of the node.
@@ -28,7 +28,7 @@ pub struct Status {
 
 /// Whether a group serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GroupState {
+pub(crate) enum GroupState {
     /// It serves.
     Serving,
     /// It has stopped until the node is restarted. The text says why, and what to do.
@@ -37,7 +37,7 @@ pub enum GroupState {
 
 /// The role of this node in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     /// It leads.
     Leader,
     /// It votes, and follows a leader.
@@ -53,7 +53,7 @@ pub enum Role {
 impl Role {
     /// The role of a node, by the group's leader and voters.
     #[must_use]
-    pub fn of(node_id: u64, now: Leadership, members: &Membership, stopped: bool) -> Self {
+    pub(crate) fn of(node_id: u64, now: Leadership, members: &Membership, stopped: bool) -> Self {
         if stopped {
             return Self::Stopped;
         }
@@ -66,11 +66,11 @@ impl Role {
     }
 
     /// Every role.
-    pub const ALL: [Self; 5] = [Self::Leader, Self::Follower, Self::Learner, Self::Candidate, Self::Stopped];
+    pub(crate) const ALL: [Self; 5] = [Self::Leader, Self::Follower, Self::Learner, Self::Candidate, Self::Stopped];
 
     /// The name in the API.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
             Self::Follower => "follower",
@@ -83,7 +83,7 @@ impl Role {
 
 /// The status of one group.
 #[derive(Clone, Debug)]
-pub struct GroupStatus {
+pub(crate) struct GroupStatus {
     /// Its partition.
     pub partition: PartitionId,
     /// Whether it serves.

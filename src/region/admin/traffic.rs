@@ -22,7 +22,7 @@ impl Traffic<'_> {
     ///
     /// # Errors
     /// If there is no outcome, or the cluster's version is before 11. The report can be sent again in any case.
-    pub async fn report(self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn report(self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
         self.check_recovered()?;
         let version = self.region.cluster_config().version;
         if !version.has_traffic() {
@@ -38,7 +38,7 @@ impl Traffic<'_> {
     ///
     /// # Errors
     /// If this node is recovering from a crash, or stored data cannot be read.
-    pub fn summary(self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
+    pub(crate) fn summary(self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
         self.check_recovered()?;
         let group = self.region.config.client.group();
         let state = group.state();

@@ -16,7 +16,7 @@ pub struct Usages<'a> {
 impl Usages<'_> {
     /// Storage used by each registered tenant, and by the first of the others that have keys.
     #[must_use]
-    pub fn by_tenant(self) -> BTreeMap<TenantId, Usage> {
+    pub(crate) fn by_tenant(self) -> BTreeMap<TenantId, Usage> {
         let config = self.region.cluster_config();
         let mut sums: BTreeMap<_, _> = config.tenants.keys().map(|name| (name.clone(), Usage::default())).collect();
         for partition in self.region.partitions.iter() {
@@ -35,7 +35,7 @@ impl Usages<'_> {
 
     /// Storage used by the keys of one endpoint in all partitions.
     #[must_use]
-    pub fn of_endpoint(self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
+    pub(crate) fn of_endpoint(self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
         let each =
             self.region.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of(tenant, endpoint)));
         each.fold(Usage::default(), Usage::plus)
@@ -43,7 +43,7 @@ impl Usages<'_> {
 
     /// Storage used by a tenant's keys in all partitions, by endpoint, as applied by this node.
     #[must_use]
-    pub fn by_endpoint(self, tenant: &TenantId) -> BTreeMap<EndpointName, Usage> {
+    pub(crate) fn by_endpoint(self, tenant: &TenantId) -> BTreeMap<EndpointName, Usage> {
         let mut sums: BTreeMap<EndpointName, Usage> = BTreeMap::new();
         for partition in self.region.partitions.iter() {
             for (endpoint, usage) in partition.group.usages(|usages| usages.endpoints_of(tenant)) {
@@ -56,7 +56,7 @@ impl Usages<'_> {
 
     /// Storage used by a tenant's keys in all partitions, over all endpoints.
     #[must_use]
-    pub fn of_tenant(self, tenant: &TenantId) -> Usage {
+    pub(crate) fn of_tenant(self, tenant: &TenantId) -> Usage {
         let each =
             self.region.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of_tenant(tenant)));
         each.fold(Usage::default(), Usage::plus)

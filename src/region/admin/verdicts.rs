@@ -24,7 +24,7 @@ const SHOWN_MS: u64 = 24 * 3_600_000;
 
 /// The keys of one partition that have a verdict. The audit log names them, so nothing else is stored.
 #[derive(Debug, Default)]
-pub struct ResolvedKeys {
+pub(crate) struct ResolvedKeys {
     /// The number of the first audit entry that was not read.
     next_entry: u64,
     /// The key that is checked next comes first.
@@ -33,7 +33,7 @@ pub struct ResolvedKeys {
 
 /// A verdict that differs from what the service has reported.
 #[derive(Debug)]
-pub struct Contradiction {
+pub(crate) struct Contradiction {
     /// `false` if the responses differ only in headers or body, as most that an operator has written do.
     pub is_other_outcome: bool,
     target: String,
@@ -71,7 +71,7 @@ impl ContradictedKeys {
 impl ResolvedKeys {
     /// Whether [`ResolvedKeys::step`] has anything to read.
     #[must_use]
-    pub fn has_work(&self, region: &Region, partition: PartitionId) -> bool {
+    pub(crate) fn has_work(&self, region: &Region, partition: PartitionId) -> bool {
         !self.keys.is_empty()
             || region.group(partition).is_some_and(|group| group.state().next_audit > self.next_entry.max(1))
     }
@@ -81,7 +81,7 @@ impl ResolvedKeys {
     ///
     /// # Errors
     /// If stored data cannot be read. Keys may be missing in this value then.
-    pub fn step(&mut self, region: &Region, partition: PartitionId) -> Result<Vec<Contradiction>, Failure> {
+    pub(crate) fn step(&mut self, region: &Region, partition: PartitionId) -> Result<Vec<Contradiction>, Failure> {
         let partition = region.partitions.by_id(partition)?;
         for entry in partition.read(partition.group.store().audit(self.next_entry, limits::MAX_AUDIT_PAGE))? {
             self.next_entry = entry.sequence.saturating_add(1);
@@ -108,7 +108,7 @@ impl Contradiction {
     ///
     /// # Errors
     /// If the audit log cannot be read.
-    pub fn unreported(region: &Region, mut found: Vec<Self>) -> Result<Vec<Self>, Failure> {
+    pub(crate) fn unreported(region: &Region, mut found: Vec<Self>) -> Result<Vec<Self>, Failure> {
         found.sort_by(|one, other| one.target.cmp(&other.target));
         found.dedup_by(|one, other| one.target == other.target);
         let mut from = 0;
@@ -125,7 +125,7 @@ impl Contradiction {
 
     /// The command that writes its audit entry. It has the action of the verdict, which every version can store.
     #[must_use]
-    pub fn into_note(self) -> ConfigCommand {
+    pub(crate) fn into_note(self) -> ConfigCommand {
         ConfigCommand {
             signature: Signature { actor: "holdfast".into(), reason: self.reason.into() },
             kind: ConfigChange::Note { action: AuditAction::ResolveKey, target: self.target },

@@ -24,13 +24,13 @@ impl FreeDisk {
 
     /// Free bytes.
     #[must_use]
-    pub fn free_bytes(&self) -> u64 {
+    pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
     /// Free bytes under which no grant is made.
     #[must_use]
-    pub const fn least_bytes(&self) -> u64 {
+    pub(crate) const fn least_bytes(&self) -> u64 {
         self.least_bytes
     }
 
@@ -38,7 +38,7 @@ impl FreeDisk {
     ///
     /// # Errors
     /// If there is not.
-    pub fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check(&self) -> Result<(), Failure> {
         let (free_bytes, least_bytes) = (self.free_bytes(), self.least_bytes);
         if free_bytes < least_bytes { Err(Failure::DiskLow { free_bytes, least_bytes }) } else { Ok(()) }
     }

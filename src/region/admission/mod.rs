@@ -6,7 +6,7 @@
 pub(super) mod client_anomalies;
 pub(super) mod disk_reads;
 pub(super) mod fair_share;
-pub mod free_disk;
+pub(crate) mod free_disk;
 pub(super) mod overload;
 pub(super) mod quotas;
 pub(super) mod rate_limit;

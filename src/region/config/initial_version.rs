@@ -26,7 +26,7 @@ const GLOBAL_TIMEOUT: Duration = Duration::from_secs(2);
 impl Region {
     /// The newest version with which this node lets a new cluster start.
     #[must_use]
-    pub fn initial_version(&self) -> ClusterVersion {
+    pub(crate) fn initial_version(&self) -> ClusterVersion {
         self.settings.initial_version
     }
 
@@ -35,7 +35,7 @@ impl Region {
     ///
     /// # Errors
     /// If it has not in time. Nothing was done.
-    pub async fn wait_for_initial_version(&self) -> Result<(), Failure> {
+    pub(crate) async fn wait_for_initial_version(&self) -> Result<(), Failure> {
         let client = &self.config.client;
         let has_key = |_: &_| (!client.group().state().cluster_keys.is_empty()).then_some(());
         let waited = client.wait_for(clock::monotonic().plus(FOUNDERS_TIMEOUT), has_key).await;

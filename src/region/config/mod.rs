@@ -7,5 +7,5 @@ pub(super) mod initial_version;
 pub(super) mod owner;
 pub(super) mod policy_cache;
 mod policy_tracker;
-pub mod service;
+pub(crate) mod service;
 pub(super) mod vault_cache;

@@ -58,13 +58,13 @@ impl ConfigService {
 
     /// The cluster configuration, as applied by this node.
     #[must_use]
-    pub fn cluster_config(&self) -> Arc<ClusterConfig> {
+    pub(crate) fn cluster_config(&self) -> Arc<ClusterConfig> {
         self.homes.cluster_config()
     }
 
     /// Whether the configuration is as new as before this node started. After a crash it may be any earlier one.
     #[must_use]
-    pub fn is_recovered(&self) -> bool {
+    pub(crate) fn is_recovered(&self) -> bool {
         self.homes.is_recovered()
     }
 
@@ -171,7 +171,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// If this node does not know the policies yet, or cannot parse them.
-    pub fn contract(
+    pub(crate) fn contract(
         &self,
         tenant: &TenantId,
         endpoint: &EndpointName,
@@ -183,7 +183,7 @@ impl ConfigService {
 
     /// Severity of an endpoint: how bad a second execution of its requests is.
     #[must_use]
-    pub fn severity_of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Severity {
+    pub(crate) fn severity_of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Severity {
         self.with_effective_policy(tenant, endpoint, |policy, _| policy.contract.severity)
             .unwrap_or_else(|_| self.unnamed_severity())
     }
@@ -191,7 +191,7 @@ impl ConfigService {
     /// How fingerprints of an endpoint's new keys are computed: the version from the settings or else from the cluster's
     /// version, the selection from its policy. If the policies cannot be read, no key is granted, and the record of a known key names its own method.
     #[must_use]
-    pub fn fingerprint_method(&self, tenant: &TenantId, endpoint: &EndpointName) -> FingerprintMethod {
+    pub(crate) fn fingerprint_method(&self, tenant: &TenantId, endpoint: &EndpointName) -> FingerprintMethod {
         let selection = self.with_effective_policy(tenant, endpoint, |policy, _| policy.selection).unwrap_or(BUILT_IN);
         let by_cluster = || match self.cluster_config().version.has_new_fingerprints() {
             true => FINGERPRINT_VERSION_2,
@@ -204,7 +204,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When this node does not apply it in time. Nothing was done.
-    pub async fn selection(&self, number: u32, until: Monotonic) -> Result<Arc<Selection>, Failure> {
+    pub(crate) async fn selection(&self, number: u32, until: Monotonic) -> Result<Arc<Selection>, Failure> {
         if let Some(selection) = self.policies.selection(number) {
             return Ok(selection);
         }
@@ -245,13 +245,13 @@ impl ConfigService {
 
     /// The severity whose defaults apply to endpoints that no policy names.
     #[must_use]
-    pub fn unnamed_severity(&self) -> Severity {
+    pub(crate) fn unnamed_severity(&self) -> Severity {
         self.policies.defaults.contract.severity
     }
 
     /// Whether only registered tenants may have keys.
     #[must_use]
-    pub fn registered_only(&self) -> bool {
+    pub(crate) fn registered_only(&self) -> bool {
         self.homes.tenants() == AllowedTenants::Registered
     }
 
@@ -259,7 +259,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When the cluster has no such home, or accepts unregistered tenants: the homes of their keys follow from a hash.
-    pub fn check_tenant_home(&self, home: &HomeId) -> Result<(), InvalidInput> {
+    pub(crate) fn check_tenant_home(&self, home: &HomeId) -> Result<(), InvalidInput> {
         if !self.homes.contains(home) {
             let known = self.homes.joined_names();
             return Err(InvalidInput::Tenant(format!(
@@ -284,7 +284,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When stored data cannot be read.
-    pub fn revision(
+    pub(crate) fn revision(
         &self,
         number: u32,
     ) -> Result<Option<(Revision, Vec<cluster_config::command::PolicySource>)>, Failure> {
@@ -297,7 +297,7 @@ impl ConfigService {
 
     /// Whether a tenant may have keys, as far as this node has applied.
     #[must_use]
-    pub fn knows_tenant(&self, tenant: &TenantId) -> bool {
+    pub(crate) fn knows_tenant(&self, tenant: &TenantId) -> bool {
         self.homes.tenants() == AllowedTenants::Any || self.cluster_config().tenants.contains_key(tenant)
     }
 
@@ -305,7 +305,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When it has not in time. Nothing was done.
-    pub async fn wait_applied(&self, position: u64, until: Monotonic) -> Result<(), Failure> {
+    pub(crate) async fn wait_applied(&self, position: u64, until: Monotonic) -> Result<(), Failure> {
         match self.client.wait_for_position(position, clock::monotonic().plus(APPLY_TIMEOUT).min(until)).await {
             true => Ok(()),
             false => Err(not_applied("the latest tenants and policies")),
@@ -316,7 +316,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When this node cannot determine it.
-    pub async fn latest_position(&self, until: Monotonic) -> Result<u64, Failure> {
+    pub(crate) async fn latest_position(&self, until: Monotonic) -> Result<u64, Failure> {
         self.client.latest_position(until).await
     }
 
@@ -329,7 +329,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When there is no outcome; the failure says whether that is definite.
-    pub async fn change(
+    pub(crate) async fn change(
         &self,
         command: cluster_config::ConfigCommand,
         until: Monotonic,

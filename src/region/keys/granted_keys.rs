@@ -164,7 +164,11 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn complete(&self, call: &CompleteCall, until: Monotonic) -> Result<Located<CompleteOutcome>, Failure> {
+    pub(crate) async fn complete(
+        &self,
+        call: &CompleteCall,
+        until: Monotonic,
+    ) -> Result<Located<CompleteOutcome>, Failure> {
         let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
         let envelope = self.filter_completion(call, &claims)?;
         let (bytes, digest) = served.partition.with_vault(|vault| vault.store_envelope(&call.key, &envelope))?;
@@ -249,7 +253,7 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn release(&self, call: &ReleaseCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
+    pub(crate) async fn release(&self, call: &ReleaseCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
         self.change_grant(&call.0, until, |token| CommandKind::Release { token }).await
     }
 
@@ -257,7 +261,7 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn extend(&self, call: &ExtendCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
+    pub(crate) async fn extend(&self, call: &ExtendCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
         let (lease_ms, cause) = (call.lease_ms, call.cause.clone().filter(|_| self.has_stories()));
         self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms, cause }).await
     }
@@ -266,7 +270,11 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn checkpoint(&self, call: &CheckpointCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
+    pub(crate) async fn checkpoint(
+        &self,
+        call: &CheckpointCall,
+        until: Monotonic,
+    ) -> Result<Located<GrantOutcome>, Failure> {
         let mut checkpoint = call.checkpoint.clone();
         let command = |token| {
             // A replica of an older program would store a checkpoint that the others ignore.
@@ -309,7 +317,7 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn claim(&self, call: &ClaimCall, until: Monotonic) -> Result<Located<ClaimOutcome>, Failure> {
+    pub(crate) async fn claim(&self, call: &ClaimCall, until: Monotonic) -> Result<Located<ClaimOutcome>, Failure> {
         // Before the call is forwarded: a leader of an older program would ignore `include_released`.
         let scope = self.claim_scope(call)?;
         let mut served = self.lead_key_call(&call.key, until).await?;
@@ -373,7 +381,11 @@ impl KeyService {
     ///
     /// # Errors
     /// If the partition is not served here, or another region may have a later state.
-    pub async fn lookup(&self, call: &LookupCall, until: Monotonic) -> Result<Located<Option<KeyDetails>>, Failure> {
+    pub(crate) async fn lookup(
+        &self,
+        call: &LookupCall,
+        until: Monotonic,
+    ) -> Result<Located<Option<KeyDetails>>, Failure> {
         let mut served = self.lead_key_call(&call.0, until).await?;
         let outcome = served.lookup(&call.0).await?;
         let is_free = outcome.as_ref().is_none_or(|found| found.state.is_free());

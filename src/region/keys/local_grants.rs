@@ -28,7 +28,7 @@ impl KeyService {
     ///
     /// # Errors
     /// The failure in `result`, or one that says that this region cannot exclude a `local` grant at the moment.
-    pub async fn check_local_before_redirect<A>(
+    pub(crate) async fn check_local_before_redirect<A>(
         &self,
         key: &RecordKey,
         result: Result<A, Failure>,
@@ -55,7 +55,7 @@ impl KeyService {
     /// `None`: it cannot have, this node leads, or the leader is unreachable. A conflict that follows from that is
     /// found when both regions have replicated.
     #[must_use]
-    pub fn local_leader_hint(&self, call: &ReserveCall) -> Option<u64> {
+    pub(crate) fn local_leader_hint(&self, call: &ReserveCall) -> Option<u64> {
         let partition = self.partitions.of(&call.key).ok()?;
         let home = partition.place(&call.key, &self.config.homes.resolve(&call.key).ok()??, None).ok()?.home;
         let fails_open = || {

@@ -85,7 +85,11 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn reserve(&self, call: &ReserveCall, until: Monotonic) -> Result<Located<ReserveOutcome>, Failure> {
+    pub(crate) async fn reserve(
+        &self,
+        call: &ReserveCall,
+        until: Monotonic,
+    ) -> Result<Located<ReserveOutcome>, Failure> {
         let partition = self.partitions.of(&call.key)?;
         let fixed_home = self.config.home_of(&call.key, until).await?;
         let terms = self.reserve_terms(call);

@@ -28,7 +28,11 @@ impl KeyService {
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
-    pub async fn resolve(&self, call: &ResolveCall, until: Monotonic) -> Result<Located<ResolveOutcome>, Failure> {
+    pub(crate) async fn resolve(
+        &self,
+        call: &ResolveCall,
+        until: Monotonic,
+    ) -> Result<Located<ResolveOutcome>, Failure> {
         // Before the call is forwarded: a leader of an older program would take a correction for a first verdict.
         match self.config.cluster_config().version {
             version if call.corrects.is_none() || version.has_stories() => {}

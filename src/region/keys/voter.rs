@@ -39,7 +39,7 @@ impl KeyService {
     ///
     /// # Errors
     /// If this node cannot vote now. The vote may be stored all the same, and ends with its registration.
-    pub async fn vote(&self, request: KeyVoteRequest, until: Monotonic) -> Result<wire::Ballot, Failure> {
+    pub(crate) async fn vote(&self, request: KeyVoteRequest, until: Monotonic) -> Result<wire::Ballot, Failure> {
         let (key, request) = request_from(request).map_err(|error| unexpected_reply(&error))?;
         let partition = self.partitions.of(&key)?;
         self.admission.reads.read_ahead(partition, &key, Queueing::Ahead).await?;
@@ -54,7 +54,7 @@ impl KeyService {
     ///
     /// # Errors
     /// If it does not by `until`.
-    pub async fn list_votes(
+    pub(crate) async fn list_votes(
         &self,
         request: wire::ListVotesRequest,
         until: Monotonic,
@@ -68,7 +68,7 @@ impl KeyService {
 
     /// The number of keys on which this region has a vote, in all partitions, as this node has applied.
     #[must_use]
-    pub fn vote_count(&self) -> usize {
+    pub(crate) fn vote_count(&self) -> usize {
         self.partitions.iter().map(|partition| partition.group.votes(|table| table.key_count())).sum()
     }
 }

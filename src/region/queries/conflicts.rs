@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A conflict, with all responses of the key.
 #[derive(Clone, Debug)]
-pub struct ConflictDetails {
+pub(crate) struct ConflictDetails {
     /// Its permanent number, unique within the partition.
     pub id: TaskId,
     /// The compensation task.
@@ -54,7 +54,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn open(
+    pub(crate) fn open(
         self,
         partition: PartitionId,
         after: Option<(LogTime, TaskId)>,
@@ -78,7 +78,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn oldest(
+    pub(crate) fn oldest(
         self,
         after: Option<(LogTime, TaskId)>,
         limit: usize,
@@ -97,7 +97,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn count_open(self, limit: usize) -> Result<usize, Failure> {
+    pub(crate) fn count_open(self, limit: usize) -> Result<usize, Failure> {
         let mut replicas = self.region.global().into_iter().flat_map(|global| global.replicas());
         let counted = replicas
             .try_fold(0, |count, replica| replica.open_tasks(None, limit - count).map(|open| count + open.len()));
@@ -108,7 +108,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn summary(self, partition: PartitionId, id: TaskId, task: Task) -> Result<ConflictDetails, Failure> {
+    pub(crate) fn summary(self, partition: PartitionId, id: TaskId, task: Task) -> Result<ConflictDetails, Failure> {
         let record = self.global_replica(partition).map(|replica| replica.record(&task.key)).transpose();
         let record = record.map_err(|error| unexpected_reply(&error))?.flatten();
         let endpoint = record.and_then(|record| record.endpoint().cloned());
@@ -119,7 +119,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn find_open(self, (partition, id): (PartitionId, TaskId)) -> Result<Option<ConflictDetails>, Failure> {
+    pub(crate) fn find_open(self, (partition, id): (PartitionId, TaskId)) -> Result<Option<ConflictDetails>, Failure> {
         let Some(replica) = self.global_replica(partition) else { return Ok(None) };
         let is_open = |task: &Task| matches!(task.state, TaskState::Open | TaskState::Acknowledged { .. });
         let task = replica.task(id).map_err(|error| unexpected_reply(&error))?;
@@ -153,7 +153,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub async fn next_ledger_entries(
+    pub(crate) async fn next_ledger_entries(
         self,
         after: &BTreeMap<PartitionId, u64>,
         limit: usize,
@@ -180,7 +180,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If the store cannot be read, or this node lacks the conflict and cannot catch up.
-    pub async fn tenant_of(
+    pub(crate) async fn tenant_of(
         self,
         (partition, id): (PartitionId, TaskId),
         until: Monotonic,
@@ -200,7 +200,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If there is no outcome.
-    pub async fn take(
+    pub(crate) async fn take(
         self,
         (partition, id): (PartitionId, TaskId),
         worker: &str,
@@ -215,7 +215,7 @@ impl<'a> Conflicts<'a> {
     ///
     /// # Errors
     /// If there is no outcome.
-    pub async fn close(
+    pub(crate) async fn close(
         self,
         (partition, task): (PartitionId, TaskId),
         verdict: TaskVerdict,

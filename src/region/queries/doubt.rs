@@ -25,7 +25,7 @@ use crate::storage::codec::keys::KeyedRows;
 
 /// A key in doubt.
 #[derive(Clone, Debug)]
-pub struct KeyInDoubt {
+pub(crate) struct KeyInDoubt {
     /// The key.
     pub key: RecordKey,
     /// The grant that it may have.
@@ -38,7 +38,7 @@ pub struct KeyInDoubt {
 
 /// Why keys in doubt may be missing in a list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Gap {
+pub(crate) enum Gap {
     /// The votes of this region are needed.
     #[error("region {0} did not send its votes, and may know further keys")]
     NoVotes(RegionName),
@@ -61,7 +61,7 @@ pub enum Gap {
 
 /// A part of the list.
 #[derive(Debug, Default)]
-pub struct DoubtPage {
+pub(crate) struct DoubtPage {
     /// The keys, in ascending order.
     pub keys: Vec<KeyInDoubt>,
     /// The key after which the partition has more to check.
@@ -75,7 +75,7 @@ impl KeyQueries<'_> {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub async fn in_doubt(
+    pub(crate) async fn in_doubt(
         self,
         partition: PartitionId,
         after: Option<RecordKey>,

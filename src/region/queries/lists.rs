@@ -32,7 +32,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 /// Requests the next keys of a tenant in one partition.
 #[derive(Clone, Debug)]
-pub struct KeyScan {
+pub(crate) struct KeyScan {
     /// The tenant.
     pub tenant: TenantId,
     /// The keys to return.
@@ -45,7 +45,7 @@ pub struct KeyScan {
 
 /// The result of a scan.
 #[derive(Debug, Default)]
-pub struct ScannedKeys {
+pub(crate) struct ScannedKeys {
     /// The keys that the filter selects, in ascending order.
     pub keys: Vec<KeySummary>,
     /// The last key that was checked. `None` if the partition has no later one.
@@ -63,7 +63,7 @@ pub(super) struct Candidate {
 
 /// Lists and watches of a tenant's keys.
 #[derive(Clone, Copy)]
-pub struct KeyQueries<'a> {
+pub(crate) struct KeyQueries<'a> {
     pub(in crate::region) region: &'a Region,
 }
 
@@ -72,7 +72,7 @@ impl KeyQueries<'_> {
     ///
     /// # Errors
     /// If the store cannot be read, or other scans take the time up to `until`.
-    pub async fn scan(self, scan: &KeyScan, limit: usize, until: Monotonic) -> Result<ScannedKeys, Failure> {
+    pub(crate) async fn scan(self, scan: &KeyScan, limit: usize, until: Monotonic) -> Result<ScannedKeys, Failure> {
         let partition = self.region.partitions.by_id(scan.partition)?.clone();
         partition.check_running()?;
         let scan = scan.clone();
@@ -83,7 +83,7 @@ impl KeyQueries<'_> {
     ///
     /// # Errors
     /// As [`KeyQueries::scan`].
-    pub async fn summarize(self, keys: Vec<RecordKey>, until: Monotonic) -> Result<Vec<KeySummary>, Failure> {
+    pub(crate) async fn summarize(self, keys: Vec<RecordKey>, until: Monotonic) -> Result<Vec<KeySummary>, Failure> {
         let partitions = self.region.partitions.clone();
         let read = move || {
             let mut by_partition = BTreeMap::<_, Vec<_>>::new();

@@ -14,7 +14,7 @@ use crate::storage::codec;
 use crate::storage::store::RecordScan;
 
 /// A running scan. A key that both groups have is returned for each.
-pub struct TenantScan {
+pub(crate) struct TenantScan {
     partition: Partition,
     keys: KeySelection,
     filter: KeyFilter,
@@ -31,7 +31,7 @@ impl KeyQueries<'_> {
     ///
     /// # Errors
     /// If there is no such partition.
-    pub fn scan_tenant(
+    pub(crate) fn scan_tenant(
         self,
         partition: PartitionId,
         tenant: TenantId,
@@ -47,7 +47,7 @@ impl KeyQueries<'_> {
     ///
     /// # Errors
     /// As [`KeyQueries::scan`].
-    pub async fn continue_scan(self, scan: TenantScan, until: Monotonic) -> Result<Page, Failure> {
+    pub(crate) async fn continue_scan(self, scan: TenantScan, until: Monotonic) -> Result<Page, Failure> {
         scan.partition.check_running()?;
         self.read_in_turn(until, limits::SCAN_PAUSE_FACTOR, move || scan.next_page()).await
     }

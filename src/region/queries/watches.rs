@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A position in the logs of all partitions of a region. As text: hexadecimal numbers, separated by dots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchPosition {
+pub(crate) struct WatchPosition {
     /// Identifies the logs: those of another region, or from before a restore, have other entries at the same indexes.
     logs: u64,
     /// The last entry of each partition that the caller has the events of.
@@ -27,7 +27,7 @@ pub struct WatchPosition {
 
 impl WatchPosition {
     /// The partitions in which this position is later than another one in the same logs, with its index there.
-    pub fn ahead_of<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (PartitionId, u64)> + 'a {
+    pub(crate) fn ahead_of<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (PartitionId, u64)> + 'a {
         let pairs = (0..).map(PartitionId).zip(self.indexes.iter().zip(&other.indexes));
         let ahead = pairs.filter(|(_, (own, others))| self.logs == other.logs && own > others);
         ahead.map(|(partition, (own, _))| (partition, *own))
@@ -53,7 +53,7 @@ impl FromStr for WatchPosition {
 
 /// Why a watch has no result.
 #[derive(Debug)]
-pub enum WatchError {
+pub(crate) enum WatchError {
     /// This node lacks events after the position.
     Gone,
     /// This node cannot serve the call now.
@@ -63,7 +63,7 @@ pub enum WatchError {
 impl KeyQueries<'_> {
     /// The position after everything that this node has applied.
     #[must_use]
-    pub fn watch_position(self) -> WatchPosition {
+    pub(crate) fn watch_position(self) -> WatchPosition {
         let restores =
             self.region.groups().map(|group| group.state().homes.values().map(|home| home.epochs.incarnation).max());
         let restores = restores.flatten().fold(0, u64::wrapping_add);
@@ -77,7 +77,7 @@ impl KeyQueries<'_> {
     ///
     /// # Errors
     /// If events are missing, too many calls wait, or there are none and this node may be cut off from a leader.
-    pub async fn watch(
+    pub(crate) async fn watch(
         self,
         tenant: &TenantId,
         position: &mut WatchPosition,

@@ -42,7 +42,7 @@ pub struct StoredSize {
 impl EndpointLoad {
     /// Computes the load of an endpoint.
     #[must_use]
-    pub fn of(endpoint: &EndpointWorkload) -> Self {
+    pub(crate) fn of(endpoint: &EndpointWorkload) -> Self {
         Self {
             name: endpoint.name.clone(),
             peak_per_s: endpoint.peak_per_s(),
@@ -55,13 +55,13 @@ impl EndpointLoad {
 
     /// Bytes of all records, without large envelopes.
     #[must_use]
-    pub fn table_bytes(&self) -> f64 {
+    pub(crate) fn table_bytes(&self) -> f64 {
         self.records as f64 * self.stored.table
     }
 
     /// Bytes of all large envelopes.
     #[must_use]
-    pub fn blob_bytes(&self) -> f64 {
+    pub(crate) fn blob_bytes(&self) -> f64 {
         self.records as f64 * self.stored.blob
     }
 }
@@ -69,7 +69,7 @@ impl EndpointLoad {
 impl StoredSize {
     /// Computes the size of a key, with the average sizes of the endpoint.
     #[must_use]
-    pub fn of(endpoint: &EndpointWorkload) -> Self {
+    pub(crate) fn of(endpoint: &EndpointWorkload) -> Self {
         let Some(key) = average_key(endpoint) else { return Self::default() };
         let at = key.completed.expires_at().unwrap_or_default();
         let pointer = keys::record(&key.key).len() + ended::encode_pointer(at).len();
@@ -98,7 +98,7 @@ impl StoredSize {
 }
 
 /// The most rows of a completed key: its pointer, its record, and its envelope if that is large.
-pub const ROWS_PER_RECORD: f64 = 3.0;
+pub(crate) const ROWS_PER_RECORD: f64 = 3.0;
 
 /// A position and a time as in a busy cluster, because larger numbers take more bytes.
 const POSITION: u64 = 1_000_000_000;

@@ -4,57 +4,57 @@
 const MIB: u64 = 1024 * 1024;
 
 /// The page that a plan names for most of its figures.
-pub const GUIDE: &str = "docs/guides/capacity.md";
+pub(crate) const GUIDE: &str = "docs/guides/capacity.md";
 /// The page that documents the speeds.
-pub const PERFORMANCE: &str = "docs/reference/performance.md";
+pub(crate) const PERFORMANCE: &str = "docs/reference/performance.md";
 
 /// The fraction that compression leaves of records, keys and index rows: names repeat, digests and nonces do not.
-pub const RECORD_COMPRESSION: f64 = 0.75;
+pub(crate) const RECORD_COMPRESSION: f64 = 0.75;
 /// Size of tables and blob files relative to live data, while records come and go and compaction keeps up.
-pub const SPACE_AMPLIFICATION: f64 = 1.4;
+pub(crate) const SPACE_AMPLIFICATION: f64 = 1.4;
 /// Tables of new writes that wait for compaction. For all partitions together, each is as large as the write buffers
 /// (RocksDB's `level0_file_num_compaction_trigger`).
-pub const LEVEL0_TABLES: u64 = crate::base::limits::LEVEL0_TABLES;
+pub(crate) const LEVEL0_TABLES: u64 = crate::base::limits::LEVEL0_TABLES;
 /// Size relative to live data while a node writes at full speed, so that compaction falls behind.
-pub const SPACE_AT_FULL_SPEED: f64 = 2.5;
+pub(crate) const SPACE_AT_FULL_SPEED: f64 = 2.5;
 /// Maximum input of one compaction, in bytes: 25 tables of 64 MiB (RocksDB's `max_compaction_bytes`).
-pub const COMPACTION_BYTES: u64 = 25 * 64 * MIB;
+pub(crate) const COMPACTION_BYTES: u64 = 25 * 64 * MIB;
 /// Bytes of a block's entry in the index of its table: a key prefix that separates it from the next block, and its
 /// position.
-pub const INDEX_ENTRY_BYTES: f64 = 28.0;
+pub(crate) const INDEX_ENTRY_BYTES: f64 = 28.0;
 
 /// Resident memory of an idle node in bytes, without its partitions.
-pub const IDLE_NODE_BYTES: u64 = 80 * MIB;
+pub(crate) const IDLE_NODE_BYTES: u64 = 80 * MIB;
 /// Resident memory of an idle partition in bytes: consensus, its tasks, its column family.
-pub const IDLE_PARTITION_BYTES: u64 = 9 * MIB / 4;
+pub(crate) const IDLE_PARTITION_BYTES: u64 = 9 * MIB / 4;
 /// Bytes of operations in progress and of the allocator's reserve: the peak of a busy node with ten million records,
 /// less everything else that is listed here.
-pub const IN_FLIGHT_BYTES: u64 = 128 * MIB;
+pub(crate) const IN_FLIGHT_BYTES: u64 = 128 * MIB;
 
 /// Seconds that a partition needs to apply one cycle, which it does sequentially: 30 % of a cycle's 78 us of processor
 /// time.
-pub const APPLY_S: f64 = 78e-6 * 0.3;
+pub(crate) const APPLY_S: f64 = 78e-6 * 0.3;
 /// The rate at which a node writes a snapshot, in bytes per second.
-pub const SNAPSHOT_BYTES_PER_S: f64 = (65 * MIB) as f64;
+pub(crate) const SNAPSHOT_BYTES_PER_S: f64 = (65 * MIB) as f64;
 /// Recommended maximum size of a partition: a new node receives it whole, and its sender needs room for a copy.
-pub const MAX_PARTITION_BYTES: u64 = 30 * 1024 * MIB;
+pub(crate) const MAX_PARTITION_BYTES: u64 = 30 * 1024 * MIB;
 /// The fewest partitions that a plan chooses. Each is a Raft group with its own messages and batches, so more than the
 /// records need only make a cluster slower.
-pub const MIN_PARTITIONS: u64 = 4;
+pub(crate) const MIN_PARTITIONS: u64 = 4;
 /// Recommended minimum size of the write buffers for each partition: smaller tables are compacted more often.
-pub const MIN_BUFFER_BYTES: u64 = 3 * MIB;
+pub(crate) const MIN_BUFFER_BYTES: u64 = 3 * MIB;
 
 /// Cores that an idle partition takes on each node of three regions of three nodes.
-pub const IDLE_PARTITION_CORES: f64 = 0.003;
+pub(crate) const IDLE_PARTITION_CORES: f64 = 0.003;
 /// Processor time of such a node for a key of any region at full load, in milliseconds.
-pub const REPLICATED_KEY_MS: f64 = 0.25;
+pub(crate) const REPLICATED_KEY_MS: f64 = 0.25;
 /// How often a response crosses the WAN among such nodes, for each of the six that are in other regions.
-pub const WAN_COPIES_PER_NODE: f64 = 6.8 / 6.0;
+pub(crate) const WAN_COPIES_PER_NODE: f64 = 6.8 / 6.0;
 
 /// Size of the bodies with which the speeds below were measured.
-pub const MEASURED_BODY_BYTES: u64 = 512;
+pub(crate) const MEASURED_BODY_BYTES: u64 = 512;
 /// Calls of a measured cycle: Reserve, Complete, and a replay for a fifth of the keys.
-pub const MEASURED_CALLS: f64 = 2.2;
+pub(crate) const MEASURED_CALLS: f64 = 2.2;
 
 /// The measured speed of one node or of a region of three: 256 clients on the same 2 cores and one disk.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -74,7 +74,7 @@ pub struct MeasuredThroughput {
 const FULL_STORE_EXTRA_US: f64 = 34.0;
 
 /// All measured speeds, of empty stores.
-pub const SPEEDS: [MeasuredThroughput; 4] = [
+pub(crate) const SPEEDS: [MeasuredThroughput; 4] = [
     MeasuredThroughput { nodes: 1, sessions: true, row: "one node, sessions, 256 clients", cycles_per_s: 16_090 },
     MeasuredThroughput {
         nodes: 1,
@@ -94,7 +94,7 @@ pub const SPEEDS: [MeasuredThroughput; 4] = [
 impl MeasuredThroughput {
     /// Returns the measurement that is closest to a region of `nodes` nodes: that of three, if there are several.
     #[must_use]
-    pub fn closest(nodes: u64, sessions: bool) -> Self {
+    pub(crate) fn closest(nodes: u64, sessions: bool) -> Self {
         let [one_sessions, one, three_sessions, three] = SPEEDS;
         match (nodes, sessions) {
             (0 | 1, true) => one_sessions,
@@ -106,14 +106,14 @@ impl MeasuredThroughput {
 
     /// The speed that remains if each of the nodes, which shared their cores, also does the work of a full store.
     #[must_use]
-    pub fn with_full_store(self) -> Self {
+    pub(crate) fn with_full_store(self) -> Self {
         let cycle_s = (self.cycles_per_s as f64).recip() + FULL_STORE_EXTRA_US * 1e-6 * self.nodes as f64;
         Self { cycles_per_s: cycle_s.recip() as u64, ..self }
     }
 
     /// Calls per second.
     #[must_use]
-    pub fn operations_per_s(&self) -> f64 {
+    pub(crate) fn operations_per_s(&self) -> f64 {
         self.cycles_per_s as f64 * MEASURED_CALLS
     }
 }

@@ -9,16 +9,16 @@
 mod disk;
 #[cfg(test)]
 mod disk_estimate_tests;
-pub mod disk_speed;
-pub mod endpoint_load;
-pub mod findings;
+pub(crate) mod disk_speed;
+pub(crate) mod endpoint_load;
+pub(crate) mod findings;
 pub mod key_footprint;
-pub mod measurements;
+pub(crate) mod measurements;
 mod memory;
-pub mod partitions;
+pub(crate) mod partitions;
 #[cfg(test)]
 mod tests;
-pub mod workload;
+pub(crate) mod workload;
 pub mod workload_file;
 
 use crate::base::limits;
@@ -145,7 +145,7 @@ impl CapacityPlan {
 
     /// Bytes per second that all regions together send to each other at the peak, before compression.
     #[must_use]
-    pub fn wan_bytes_per_s(&self) -> u64 {
+    pub(crate) fn wan_bytes_per_s(&self) -> u64 {
         let NodeConfig { nodes, regions, .. } = self.node_config;
         let copies = (nodes * regions.saturating_sub(1)) as f64 * measurements::WAN_COPIES_PER_NODE;
         round_up(self.throughput.log_bytes_per_s as f64 * regions as f64 * copies)
@@ -154,7 +154,7 @@ impl CapacityPlan {
     /// How many seconds a node or region may be away at the peak, and still catch up from the log, if the disk has the
     /// planned size. `None` for a single node.
     #[must_use]
-    pub fn max_absence_s(&self) -> Option<u64> {
+    pub(crate) fn max_absence_s(&self) -> Option<u64> {
         let nodes = &self.node_config;
         // With several regions, a global group has the most state and log: those of all regions.
         let share = nodes.regions as f64 / nodes.partitions as f64;

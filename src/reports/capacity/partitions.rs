@@ -54,7 +54,7 @@ impl Partitions {
 
 /// Says how much a cluster with this many partitions can store, for an operator who has made no plan.
 #[must_use]
-pub fn describe_room(partitions: PartitionCount) -> String {
+pub(crate) fn describe_room(partitions: PartitionCount) -> String {
     const RECORD_BYTES: f64 = 1_024.0;
     const RETENTION_DAYS: f64 = 7.0;
     let partitions = u64::from(partitions.get().get());
@@ -69,7 +69,7 @@ pub fn describe_room(partitions: PartitionCount) -> String {
 }
 
 /// The need that applies to every new cluster. Programs know it by this name from the JSON output.
-pub const MINIMUM: &str = "default";
+pub(crate) const MINIMUM: &str = "default";
 
 fn needs(carried: &[EndpointLoad], workload: &Workload) -> Vec<PartitionNeed> {
     let growth = workload.growth;

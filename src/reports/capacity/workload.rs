@@ -57,26 +57,26 @@ pub struct EndpointWorkload {
 impl EndpointWorkload {
     /// New keys per second on average over the day.
     #[must_use]
-    pub fn mean_per_s(&self) -> f64 {
+    pub(crate) fn mean_per_s(&self) -> f64 {
         self.keys_per_day / DAY_S
     }
 
     /// New keys per second at the peak.
     #[must_use]
-    pub fn peak_per_s(&self) -> f64 {
+    pub(crate) fn peak_per_s(&self) -> f64 {
         self.mean_per_s() * self.peak_factor
     }
 
     /// Calls per second at the peak: Reserve, Complete, and the replays.
     #[must_use]
-    pub fn peak_operations_per_s(&self) -> f64 {
+    pub(crate) fn peak_operations_per_s(&self) -> f64 {
         self.peak_per_s() * (2.0 + self.replays_per_key)
     }
 
     /// Records that are stored at the same time: all keys of whole days, plus those of the remaining part of the
     /// retention at the peak rate, at most one day's.
     #[must_use]
-    pub fn records(&self) -> f64 {
+    pub(crate) fn records(&self) -> f64 {
         let days = self.retention_ms as f64 / DAY_MS;
         let rest = (days - days.floor()) * DAY_S * self.peak_per_s();
         self.keys_per_day * days.floor() + rest.min(self.keys_per_day)
@@ -84,7 +84,7 @@ impl EndpointWorkload {
 
     /// Keys in progress at the same time at the peak, if every attempt takes its whole lease: at most one day's.
     #[must_use]
-    pub fn in_progress(&self) -> f64 {
+    pub(crate) fn in_progress(&self) -> f64 {
         (self.peak_per_s() * self.lease_ms as f64 / 1_000.0).min(self.keys_per_day)
     }
 }

@@ -15,28 +15,30 @@ use crate::reports::capacity::workload::{EndpointWorkload, Workload};
 use crate::rules::policy::Severity;
 
 /// Default number of nodes of a region.
-pub const DEFAULT_NODES: u64 = 3;
+pub(crate) const DEFAULT_NODES: u64 = 3;
 /// Default fraction of each machine that stays free.
-pub const DEFAULT_HEADROOM: f64 = 0.3;
+pub(crate) const DEFAULT_HEADROOM: f64 = 0.3;
 /// Default factor by which the load of the partitions may grow.
-pub const DEFAULT_GROWTH: f64 = 4.0;
+pub(crate) const DEFAULT_GROWTH: f64 = 4.0;
 /// Default number of client connections to one node.
-pub const DEFAULT_CONNECTIONS: u64 = 256;
+pub(crate) const DEFAULT_CONNECTIONS: u64 = 256;
 /// Default ratio of the peak to the average load.
-pub const DEFAULT_PEAK_FACTOR: f64 = 4.0;
+pub(crate) const DEFAULT_PEAK_FACTOR: f64 = 4.0;
 /// Default number of replays for each key.
-pub const DEFAULT_REPLAYS: f64 = 0.1;
+pub(crate) const DEFAULT_REPLAYS: f64 = 0.1;
 /// Default size of tenant and key: a tagged key and a short name.
-pub const DEFAULT_KEY_BYTES: u64 = 56;
+pub(crate) const DEFAULT_KEY_BYTES: u64 = 56;
 
 /// Bounds for the size of tenant and key together: at least one byte of each.
-pub const KEY_BYTES: RangeInclusive<u64> = 2..=(limits::MAX_TENANT_BYTES + holdfast_client::keys::MAX_KEY_BYTES) as u64;
+pub(crate) const KEY_BYTES: RangeInclusive<u64> =
+    2..=(limits::MAX_TENANT_BYTES + holdfast_client::keys::MAX_KEY_BYTES) as u64;
 /// Bounds for the size of a response, in bytes.
-pub const ENVELOPE_BYTES: RangeInclusive<u64> = 1..=(limits::MAX_ENVELOPE_BODY_BYTES + limits::MAX_HEADER_BYTES) as u64;
+pub(crate) const ENVELOPE_BYTES: RangeInclusive<u64> =
+    1..=(limits::MAX_ENVELOPE_BODY_BYTES + limits::MAX_HEADER_BYTES) as u64;
 /// Bounds for the number of nodes of a region.
-pub const NODES: RangeInclusive<u64> = 1..=limits::MAX_FOUNDERS as u64;
+pub(crate) const NODES: RangeInclusive<u64> = 1..=limits::MAX_FOUNDERS as u64;
 /// Bounds for the number of regions that grant keys.
-pub const REGIONS: RangeInclusive<u64> = 1..=limits::MAX_HOME_REGIONS as u64;
+pub(crate) const REGIONS: RangeInclusive<u64> = 1..=limits::MAX_HOME_REGIONS as u64;
 
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -25,7 +25,7 @@ const COLUMNS: &[Column] = &[
 
 /// When a periodic review is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deadline<'a> {
+pub(crate) struct Deadline<'a> {
     /// The name of the review.
     pub review: &'static str,
     /// Its period.
@@ -38,7 +38,7 @@ pub struct Deadline<'a> {
 
 /// The deadline of each periodic review. One that never passed is counted from the oldest audit entry.
 #[must_use]
-pub fn deadlines<'a>(
+pub(crate) fn deadlines<'a>(
     exercises: &(impl Iterator<Item = &'a Exercise> + Clone),
     first_audit_unix_ms: Option<u64>,
 ) -> [Deadline<'a>; 3] {
@@ -52,7 +52,7 @@ pub fn deadlines<'a>(
 
 /// The deadlines as a report, which has failed if a review is overdue.
 #[must_use]
-pub fn report(evidence: &Evidence) -> Document {
+pub(crate) fn report(evidence: &Evidence) -> Document {
     let now_unix_ms = evidence.now_unix_ms;
     let deadlines = deadlines(&evidence.exercises.iter(), evidence.first_audit_unix_ms);
     let overdue = deadlines.iter().filter(|deadline| deadline.outcome(now_unix_ms) == Outcome::Fail);

@@ -42,7 +42,7 @@ pub(super) struct Checker<'a> {
 
 /// Six rows for each endpoint. Endpoints with a row that fails come first, then the worst severity.
 #[must_use]
-pub fn report(evidence: &Evidence) -> Document {
+pub(crate) fn report(evidence: &Evidence) -> Document {
     let (checker, subjects) = (Checker::new(evidence), Subject::all(evidence));
     let mut checked: Vec<_> = subjects.iter().map(|subject| (subject, checker.check(subject))).collect();
     let worst = |results: &[(ChecklistRow, Judgement)]| results.iter().map(|(_, result)| result.outcome).min();

@@ -4,7 +4,7 @@ use crate::rules::traffic::EndpointId;
 
 /// A report.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Document {
+pub(crate) struct Document {
     /// The command that makes it: `inventory`, `check`, `maturity`, `report` or `due`.
     pub kind: &'static str,
     /// Its heading.
@@ -21,7 +21,7 @@ pub struct Document {
 
 /// A table of a report.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Table {
+pub(crate) struct Table {
     /// Its name in JSON and for `--table`, in snake case. Never changes.
     pub id: &'static str,
     /// Its heading.
@@ -36,7 +36,7 @@ pub struct Table {
 
 /// A column of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Column {
+pub(crate) struct Column {
     /// Its name in JSON and CSV, in snake case, with the unit last. Never changes.
     pub id: &'static str,
     /// Its heading for people.
@@ -45,7 +45,7 @@ pub struct Column {
 
 /// A value in a table.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Cell {
+pub(crate) enum Cell {
     /// No value: it does not apply, or is not measured. Never stands for zero.
     Empty,
     /// A text. It may come from users.
@@ -75,7 +75,7 @@ pub enum Cell {
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The evidence contradicts the requirement.
     Fail,
     /// There is no evidence. This is not a pass.
@@ -89,13 +89,13 @@ pub enum Outcome {
 impl Table {
     /// A table without notes.
     #[must_use]
-    pub fn new(id: &'static str, title: &str, columns: &'static [Column], rows: Vec<Vec<Cell>>) -> Self {
+    pub(crate) fn new(id: &'static str, title: &str, columns: &'static [Column], rows: Vec<Vec<Cell>>) -> Self {
         Self { id, title: title.to_owned(), notes: Vec::new(), columns, rows }
     }
 
     /// Whether the column with this index has numbers, which are aligned to the right.
     #[must_use]
-    pub fn has_numbers_in(&self, column: usize) -> bool {
+    pub(crate) fn has_numbers_in(&self, column: usize) -> bool {
         let mut cells = self.rows.iter().filter_map(|row| row.get(column));
         cells.any(|cell| matches!(cell, Cell::Count(_) | Cell::Bytes(_) | Cell::Percent(_) | Cell::Duration(_)))
     }
@@ -104,26 +104,26 @@ impl Table {
 impl Column {
     /// A column with this id and title.
     #[must_use]
-    pub const fn new(id: &'static str, title: &'static str) -> Self {
+    pub(crate) const fn new(id: &'static str, title: &'static str) -> Self {
         Self { id, title }
     }
 }
 
 impl Cell {
     /// A text.
-    pub fn text(text: impl Into<String>) -> Self {
+    pub(crate) fn text(text: impl Into<String>) -> Self {
         Self::Text(text.into())
     }
 
     /// The share of `part` in `whole`. Empty if `whole` is zero.
     #[must_use]
-    pub fn share(part: u64, whole: u64) -> Self {
+    pub(crate) fn share(part: u64, whole: u64) -> Self {
         if whole == 0 { Self::Empty } else { Self::Percent(100.0 * part as f64 / whole as f64) }
     }
 
     /// The tenant and the name of an endpoint.
     #[must_use]
-    pub fn endpoint(id: &EndpointId) -> [Self; 2] {
+    pub(crate) fn endpoint(id: &EndpointId) -> [Self; 2] {
         [id.tenant.as_ref().map_or(Self::Empty, |tenant| Self::text(tenant.as_str())), Self::text(id.endpoint.as_str())]
     }
 }
@@ -131,7 +131,7 @@ impl Cell {
 impl Outcome {
     /// The word in all formats.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Fail => "fail",
             Self::NotMeasured => "not measured",

@@ -32,7 +32,7 @@ const STEM_LENGTH: usize = limits::MAX_POLICY_NAME_BYTES - "-1000".len();
 /// The text of the file. Together with the active policies it is within their limits; a comment says what is omitted.
 /// Its policies apply to the tenant of the scope, or to all.
 #[must_use]
-pub fn policies(evidence: &Evidence) -> String {
+pub(crate) fn policies(evidence: &Evidence) -> String {
     let mut draft = Draft::new(evidence);
     let room = limits::MAX_POLICIES
         .saturating_sub(draft.names.len())

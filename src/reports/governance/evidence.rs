@@ -10,7 +10,7 @@ use crate::rules::traffic::{EndpointId, OTHER, TrafficSummary};
 
 /// The facts behind a report.
 #[derive(Debug)]
-pub struct Evidence {
+pub(crate) struct Evidence {
     /// When they were read.
     pub now_unix_ms: u64,
     /// Which endpoints the report is about.
@@ -38,7 +38,7 @@ pub struct Evidence {
 
 /// Selects endpoints. `None` selects all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scope {
+pub(crate) struct Scope {
     /// The tenant.
     pub tenant: Option<TenantId>,
     /// The name of the endpoint.
@@ -47,7 +47,7 @@ pub struct Scope {
 
 /// The stored keys of an endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub(crate) struct Stored {
     /// Their number.
     pub keys: u64,
     /// Their size, with responses.
@@ -56,7 +56,7 @@ pub struct Stored {
 
 /// What files say about an endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Listed {
+pub(crate) struct Listed {
     /// Whether an OpenAPI document has it.
     pub in_openapi: bool,
     /// Its requests in access logs.
@@ -65,7 +65,7 @@ pub struct Listed {
 
 /// A drill that ran, or a review that was signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exercise {
+pub(crate) struct Exercise {
     /// What it was.
     pub kind: ExerciseKind,
     /// Log time of its audit entry.
@@ -80,7 +80,7 @@ pub struct Exercise {
 
 /// The kinds of drills and reviews.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ExerciseKind {
+pub(crate) enum ExerciseKind {
     /// `holdfast drill` without a failover.
     Drill,
     /// `holdfast drill --failover`, or a failover that was exercised by other means and signed.
@@ -96,20 +96,20 @@ pub enum ExerciseKind {
 impl Scope {
     /// Whether it selects an endpoint.
     #[must_use]
-    pub fn contains(&self, id: &EndpointId) -> bool {
+    pub(crate) fn contains(&self, id: &EndpointId) -> bool {
         self.has_tenant_of(id) && self.endpoint.as_ref().is_none_or(|name| *name == id.endpoint)
     }
 
     /// Whether it selects the tenant of an endpoint.
     #[must_use]
-    pub fn has_tenant_of(&self, id: &EndpointId) -> bool {
+    pub(crate) fn has_tenant_of(&self, id: &EndpointId) -> bool {
         self.tenant.is_none() || self.tenant == id.tenant
     }
 }
 
 impl Listed {
     /// Adds what another file says, or the same one about another spelling.
-    pub const fn add(&mut self, more: Self) {
+    pub(crate) const fn add(&mut self, more: Self) {
         self.in_openapi |= more.in_openapi;
         self.logged_requests = self.logged_requests.saturating_add(more.logged_requests);
     }
@@ -122,7 +122,7 @@ impl Evidence {
     /// `{chargeId}`. Among listed spellings, that of an OpenAPI document is kept. Listed endpoints get the tenant of
     /// the scope.
     #[must_use]
-    pub fn endpoints(&self) -> BTreeSet<EndpointId> {
+    pub(crate) fn endpoints(&self) -> BTreeSet<EndpointId> {
         let known = self.traffic.endpoints.keys().chain(self.stored.keys());
         let mut endpoints: BTreeSet<EndpointId> = known.filter(|id| self.scope.has_tenant_of(id)).cloned().collect();
         if !self.listed.is_empty() {

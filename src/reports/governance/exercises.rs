@@ -6,12 +6,12 @@ use super::evidence::{Exercise, ExerciseKind};
 use crate::rules::cluster_config::audit::{AuditAction, AuditEntry};
 
 /// The endpoint of the keys that `holdfast drill` leaves in its tenant.
-pub const DRILL_ENDPOINT: &str = "POST /drill";
+pub(crate) const DRILL_ENDPOINT: &str = "POST /drill";
 /// Ends the verdict of a drill whose step `failover` has passed. Drills of version 0.1.0 never say so.
-pub const WITH_FAILOVER: &str = ", with failover";
+pub(crate) const WITH_FAILOVER: &str = ", with failover";
 
 /// What an operator can sign, by its name in commands, metrics and the audit log.
-pub const REVIEWS: [(&str, ExerciseKind); 4] = [
+pub(crate) const REVIEWS: [(&str, ExerciseKind); 4] = [
     ("policy", ExerciseKind::PolicyReview),
     ("trend", ExerciseKind::TrendReview),
     ("failover", ExerciseKind::FailoverDrill),
@@ -21,7 +21,7 @@ pub const REVIEWS: [(&str, ExerciseKind); 4] = [
 /// The drills and reviews of one audit log, so that each entry is read once. It forgets what the log has removed, so
 /// all replicas agree whenever they started.
 #[derive(Debug, Default)]
-pub struct ExerciseLog {
+pub(crate) struct ExerciseLog {
     /// Number and time of the oldest entry.
     oldest: Option<(u64, u64)>,
     /// The number of the first entry that was not read.
@@ -39,54 +39,54 @@ struct Recorded {
 
 /// The target of a drill's audit entry.
 #[must_use]
-pub fn drill_target(tenant: &str, verdict: &str) -> String {
+pub(crate) fn drill_target(tenant: &str, verdict: &str) -> String {
     format!("tenant {tenant}, {verdict}")
 }
 
 /// The target of a review's audit entry.
 #[must_use]
-pub fn review_target(review: &str, has_passed: bool) -> String {
+pub(crate) fn review_target(review: &str, has_passed: bool) -> String {
     if has_passed { review.to_owned() } else { format!("{review}, failed") }
 }
 
 impl ExerciseLog {
     /// The number from which to look for the log's oldest entry.
     #[must_use]
-    pub fn oldest_sequence(&self) -> u64 {
+    pub(crate) fn oldest_sequence(&self) -> u64 {
         self.oldest.map_or(1, |(sequence, _)| sequence)
     }
 
     /// The time of the log's oldest entry.
     #[must_use]
-    pub fn oldest_unix_ms(&self) -> Option<u64> {
+    pub(crate) fn oldest_unix_ms(&self) -> Option<u64> {
         self.oldest.map(|(_, at_unix_ms)| at_unix_ms)
     }
 
     /// The number from which to read on.
     #[must_use]
-    pub fn next_sequence(&self) -> u64 {
+    pub(crate) fn next_sequence(&self) -> u64 {
         self.next.max(self.oldest_sequence())
     }
 
     /// Forgets what precedes the log's oldest entry.
-    pub fn set_oldest(&mut self, oldest: &AuditEntry) {
+    pub(crate) fn set_oldest(&mut self, oldest: &AuditEntry) {
         self.oldest = Some((oldest.sequence, oldest.at.unix_ms()));
         self.entries.drain(..self.entries.partition_point(|entry| entry.sequence < oldest.sequence));
     }
 
     /// Adds the next entry, of any action.
-    pub fn push(&mut self, entry: &AuditEntry) {
+    pub(crate) fn push(&mut self, entry: &AuditEntry) {
         self.next = entry.sequence.saturating_add(1);
         self.entries.extend(parse(entry));
     }
 
     /// The drills and reviews, oldest first.
-    pub fn exercises(&self) -> impl Iterator<Item = &Exercise> + Clone {
+    pub(crate) fn exercises(&self) -> impl Iterator<Item = &Exercise> + Clone {
         self.entries.iter().map(|entry| &entry.exercise)
     }
 
     /// The tenant of each drill.
-    pub fn drill_tenants(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn drill_tenants(&self) -> impl Iterator<Item = &str> {
         self.entries.iter().filter_map(|entry| entry.tenant.as_deref())
     }
 }

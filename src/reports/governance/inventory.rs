@@ -59,7 +59,7 @@ pub(super) struct Entry<'a> {
 
 /// The inventory, with the tables `endpoints`, `verdicts`, `clients` and `gaps`. It never fails.
 #[must_use]
-pub fn report(evidence: &Evidence) -> Document {
+pub(crate) fn report(evidence: &Evidence) -> Document {
     let mut entries = entries(evidence);
     let other = other_entry(evidence);
     let notes = notes(evidence, &entries, other.is_some());

@@ -54,7 +54,7 @@ struct Assessment(Vec<(Requirement, Judgement)>);
 
 /// The level of the scope, of its tenants and of its endpoints. The last table has what the next level lacks.
 #[must_use]
-pub fn report(evidence: &Evidence) -> Document {
+pub(crate) fn report(evidence: &Evidence) -> Document {
     let (assessor, subjects, scope) = (Assessor::new(evidence), Subject::all(evidence), &evidence.scope);
     let members: Vec<Member<'_>> = subjects.iter().map(|subject| assessor.member(subject)).collect();
     // Endpoints that are asked for by name have to meet all requirements, whatever their severity.

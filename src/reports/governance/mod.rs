@@ -12,21 +12,21 @@
 //!
 //! What is not measured has not passed.
 
-pub mod cadence;
-pub mod checklist;
-pub mod document;
-pub mod draft;
-pub mod evidence;
-pub mod exercises;
-pub mod inventory;
+pub(crate) mod cadence;
+pub(crate) mod checklist;
+pub(crate) mod document;
+pub(crate) mod draft;
+pub(crate) mod evidence;
+pub(crate) mod exercises;
+pub(crate) mod inventory;
 mod judgement;
-pub mod maturity;
-pub mod quarter;
+pub(crate) mod maturity;
+pub(crate) mod quarter;
 mod remedy;
-pub mod render;
+pub(crate) mod render;
 #[cfg(test)]
 mod simulation;
 mod subject;
 
-pub use document::Document;
-pub use evidence::Evidence;
+pub(crate) use document::Document;
+pub(crate) use evidence::Evidence;

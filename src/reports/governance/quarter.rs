@@ -11,7 +11,7 @@ mod production;
 mod retention;
 
 use self::comparison::{Answer, Comparison, MIN_TREND_DAYS};
-pub use self::period::Quarter;
+pub(crate) use self::period::Quarter;
 use super::document::{Cell, Column, Table};
 use super::subject::{self, Subject};
 use super::{Document, Evidence};
@@ -29,7 +29,7 @@ const QUESTIONS: &[Column] = &[
 
 /// The report on a quarter, whose traffic is that of `evidence`. `before` is the traffic of the quarter before it.
 #[must_use]
-pub fn report(evidence: &Evidence, quarter: Quarter, before: &TrafficSummary) -> Document {
+pub(crate) fn report(evidence: &Evidence, quarter: Quarter, before: &TrafficSummary) -> Document {
     let subjects = Subject::all(evidence);
     let production = production::table(evidence, &subjects);
     let comparison = Comparison::new(evidence, subjects, before);

@@ -15,9 +15,7 @@ use std::str::FromStr;
 
 use chrono::{DateTime, SecondsFormat};
 
-pub use self::csv::csv_text;
-pub use self::json::VERSION;
-pub use self::markdown::markdown_text;
+pub(crate) use self::markdown::markdown_text;
 use super::Document;
 use super::document::{Cell, Table};
 use crate::base::humanize;
@@ -25,7 +23,7 @@ use crate::base::time::Span;
 
 /// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// Aligned columns, for a terminal.
     Text,
     /// CommonMark, with the tables of GitHub.
@@ -54,7 +52,7 @@ impl FromStr for Format {
 ///
 /// # Errors
 /// If it has no such table. The message names those that it has.
-pub fn render(document: &Document, format: Format, table: Option<&str>) -> Result<String, String> {
+pub(crate) fn render(document: &Document, format: Format, table: Option<&str>) -> Result<String, String> {
     let tables = match table {
         None => document.tables.as_slice(),
         Some(id) => std::slice::from_ref(find_table(document, id)?),
@@ -69,7 +67,7 @@ pub fn render(document: &Document, format: Format, table: Option<&str>) -> Resul
 
 /// A cell as people read it. Empty if it has no value.
 #[must_use]
-pub fn readable(cell: &Cell) -> Cow<'_, str> {
+pub(crate) fn readable(cell: &Cell) -> Cow<'_, str> {
     match cell {
         Cell::Empty => Cow::Borrowed(""),
         Cell::Text(text) | Cell::Command(text) => printable(text),
@@ -87,7 +85,7 @@ pub fn readable(cell: &Cell) -> Cow<'_, str> {
 
 /// A text on one line, with escapes in place of the characters that control a terminal or the direction of writing.
 #[must_use]
-pub fn printable(text: &str) -> Cow<'_, str> {
+pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     let is_control = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if !text.contains(is_control) {
         return Cow::Borrowed(text);

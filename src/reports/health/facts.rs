@@ -11,7 +11,7 @@ use crate::rules::cluster_config::losses::Losses;
 
 /// The input of a judgement.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub(crate) struct Facts {
     /// The members of the cluster.
     pub nodes: Nodes,
     /// The partitions, in their order.
@@ -36,7 +36,7 @@ pub struct Facts {
 
 /// The members of a cluster, as one of them sees them.
 #[derive(Clone, Debug, Default)]
-pub struct Nodes {
+pub(crate) struct Nodes {
     /// The node that judges.
     pub me: u64,
     /// The nodes of all regions by number, this one too.
@@ -47,7 +47,7 @@ pub struct Nodes {
 
 /// One member.
 #[derive(Clone, Debug, Default)]
-pub struct NodeFacts {
+pub(crate) struct NodeFacts {
     /// Its region.
     pub region: String,
     /// The result of the last query.
@@ -58,7 +58,7 @@ pub struct NodeFacts {
 
 /// The result of the last query of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub enum Contact {
+pub(crate) enum Contact {
     /// No query has ended yet.
     #[default]
     Unasked,
@@ -74,7 +74,7 @@ pub enum Contact {
 
 /// A partition, as the judging node has applied it.
 #[derive(Clone, Debug, Default)]
-pub struct PartitionFacts {
+pub(crate) struct PartitionFacts {
     /// The leader in its region, to which it sends calls.
     pub leader: Option<u64>,
     /// The homes that regions share. Empty in a single-region cluster.
@@ -85,7 +85,7 @@ pub struct PartitionFacts {
 
 /// A home in one partition.
 #[derive(Clone, Debug, Default)]
-pub struct HomeFacts {
+pub(crate) struct HomeFacts {
     /// Its name.
     pub name: String,
     /// `None` until the regions have agreed on an acting region.
@@ -108,7 +108,7 @@ pub struct HomeFacts {
 
 /// Whether a region answers the judging node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RegionCondition {
+pub(crate) enum RegionCondition {
     /// Most of its voters do.
     Answers,
     /// Most of its voters do, but too few of all regions.
@@ -122,7 +122,7 @@ pub enum RegionCondition {
 impl RegionCondition {
     /// The name in the API.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Answers => "answers",
             Self::InMinority => "in a minority",
@@ -135,7 +135,7 @@ impl RegionCondition {
 impl Nodes {
     /// The majority that the judging node does not reach, if any: that of all regions, or else that of its own.
     #[must_use]
-    pub fn missing_majority(&self) -> Option<String> {
+    pub(crate) fn missing_majority(&self) -> Option<String> {
         self.missing_global_majority().or_else(|| self.missing_majority_in(self.own_region()))
     }
 
@@ -212,14 +212,14 @@ impl Nodes {
 
     /// What a node has reported.
     #[must_use]
-    pub fn vitals(&self, node_id: u64) -> Option<&Vitals> {
+    pub(crate) fn vitals(&self, node_id: u64) -> Option<&Vitals> {
         if let Contact::Reported(vitals) = self.contact(node_id) { Some(vitals) } else { None }
     }
 
     /// The usual duration of a log write from which one of these voters is much slower than a majority of them. `None` if
     /// no majority reports its own.
     #[must_use]
-    pub fn slow_write_ms(&self, voters: &BTreeSet<u64>) -> Option<u64> {
+    pub(crate) fn slow_write_ms(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let mut durations = Vec::from_iter(voters.iter().filter_map(|voter| self.vitals(*voter)?.log_write_ms));
         durations.sort_unstable();
         Some(durations.get(voters.len() / 2)?.saturating_mul(limits::SLOW_SYNC_FACTOR).max(limits::SLOW_SYNC_MS))
@@ -246,7 +246,7 @@ impl Nodes {
 
     /// The node that reports to lead a partition in a region. Of several, it is the one with the latest term.
     #[must_use]
-    pub fn leader_in(&self, region: &str, partition: usize) -> Option<(u64, &PartitionVitals)> {
+    pub(crate) fn leader_in(&self, region: &str, partition: usize) -> Option<(u64, &PartitionVitals)> {
         let reports = self.of_region(region).filter_map(|node_id| Some((node_id, self.partition(node_id, partition)?)));
         reports.filter(|(_, report)| report.leads).max_by_key(|(_, report)| report.term)
     }

@@ -2,7 +2,7 @@
 
 /// Something that needs an operator.
 #[derive(Clone, Debug)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// Its kind, which has its runbook.
     pub kind: &'static Kind,
     /// What is wrong.
@@ -13,7 +13,7 @@ pub struct Finding {
 
 /// A kind of finding.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Kind {
+pub(crate) struct Kind {
     /// Its name in the API and in metrics.
     pub name: &'static str,
     /// Whether its alert pages an operator. The others can wait until working hours.
@@ -31,7 +31,7 @@ macro_rules! kinds {
     ($(#[$doc:meta])* $list:ident: $($kind:ident = $name:literal $urgent:ident $alert:literal $runbook:literal;)*) => {
         $(pub(crate) const $kind: Kind = Kind { name: $name, is_urgent: $urgent, alert: $alert, runbook: $runbook };)*
         $(#[$doc])*
-        pub const $list: &[Kind] = &[$($kind),*];
+        pub(crate) const $list: &[Kind] = &[$($kind),*];
     };
 }
 
@@ -89,18 +89,18 @@ kinds! {
 }
 
 /// The findings of one kind that are reported.
-pub const MAX_OF_A_KIND: usize = 5;
+pub(crate) const MAX_OF_A_KIND: usize = 5;
 
 impl Kind {
     /// The key by which findings are sorted, worst first.
     #[must_use]
-    pub fn rank(&self) -> impl Ord + use<> {
+    pub(crate) fn rank(&self) -> impl Ord + use<> {
         (!self.is_urgent, OF_CLUSTER.iter().chain(OF_USE).position(|kind| kind == self))
     }
 
     /// The path of its runbook in the repository.
     #[must_use]
-    pub fn runbook_path(&self) -> String {
+    pub(crate) fn runbook_path(&self) -> String {
         format!("docs/operations/{}.md", self.runbook)
     }
 }

@@ -13,7 +13,7 @@
 
 mod facts;
 mod findings;
-pub mod kinds;
+pub(crate) mod kinds;
 mod new_keys;
 mod policies;
 mod slow_nodes;
@@ -23,15 +23,16 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::facts::{Contact, Facts, HomeFacts, NodeFacts, Nodes, PartitionFacts, RegionCondition};
-pub use self::kinds::Finding;
-pub use self::new_keys::NewKeys;
-pub use self::policies::PoliciesInForce;
-pub use self::survival::Survival;
+pub(crate) use self::facts::Facts;
+pub(crate) use self::facts::{Contact, HomeFacts, NodeFacts, Nodes, PartitionFacts, RegionCondition};
+pub(crate) use self::kinds::Finding;
+pub(crate) use self::new_keys::NewKeys;
+pub(crate) use self::policies::PoliciesInForce;
+pub(crate) use self::survival::Survival;
 
 /// The health of a cluster, as one of its nodes sees it.
 #[derive(Clone, Debug, Default)]
-pub struct Judgement {
+pub(crate) struct Judgement {
     /// What a new key gets at this node.
     pub new_keys: NewKeys,
     /// `None` until this node has asked all others.
@@ -51,7 +52,7 @@ pub struct Judgement {
 
 /// Judges the health of a cluster.
 #[must_use]
-pub fn judge(facts: &Facts) -> Judgement {
+pub(crate) fn judge(facts: &Facts) -> Judgement {
     let nodes = &facts.nodes;
     let new_keys = new_keys::judge(facts);
     let has_own_fault = nodes.vitals(nodes.me).is_some_and(|own| {

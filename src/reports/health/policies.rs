@@ -16,7 +16,7 @@ use crate::rules::policy::set::PolicySet;
 /// What the requests have got of each policy whose stage protects them, since the revision was applied or the nodes
 /// started.
 #[derive(Clone, Debug, Default)]
-pub struct PoliciesInForce(BTreeMap<PolicyName, PolicyState>);
+pub(crate) struct PoliciesInForce(BTreeMap<PolicyName, PolicyState>);
 
 #[derive(Clone, Debug)]
 struct PolicyState {
@@ -31,7 +31,7 @@ struct PolicyState {
 impl PoliciesInForce {
     /// Combines the reports on a revision, which has these policies.
     #[must_use]
-    pub fn new(revision: u32, policies: &PolicySet, nodes: &Nodes) -> Self {
+    pub(crate) fn new(revision: u32, policies: &PolicySet, nodes: &Nodes) -> Self {
         let reports =
             Vec::from_iter(nodes.all.keys().filter_map(|node_id| nodes.vitals(*node_id)?.policy_use.as_ref()));
         let is_complete = reports.len() == nodes.all.len();
@@ -70,7 +70,7 @@ impl PoliciesInForce {
     }
 
     /// The policies that hold keys, and have protected no request.
-    pub fn unused_holds(&self) -> impl Iterator<Item = &PolicyName> {
+    pub(crate) fn unused_holds(&self) -> impl Iterator<Item = &PolicyName> {
         self.0.iter().filter(|(_, state)| state.holds_keys && state.is_applied == Some(false)).map(|(name, _)| name)
     }
 
@@ -87,13 +87,13 @@ impl PoliciesInForce {
 
     /// Whether a policy has protected a request. `None` if that is not known, or its stage protects none.
     #[must_use]
-    pub fn is_applied(&self, policy: &PolicyName) -> Option<bool> {
+    pub(crate) fn is_applied(&self, policy: &PolicyName) -> Option<bool> {
         self.0.get(policy)?.is_applied
     }
 
     /// The findings on requests that have missed a policy in the last hour, worst first.
     #[must_use]
-    pub fn misses(&self, policy: &PolicyName) -> &[Finding] {
+    pub(crate) fn misses(&self, policy: &PolicyName) -> &[Finding] {
         self.0.get(policy).map_or(&[], |state| &state.misses)
     }
 

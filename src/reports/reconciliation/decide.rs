@@ -25,7 +25,7 @@ use crate::rules::reservation::record::RecordState;
 
 /// What is compared.
 #[derive(Clone, Debug)]
-pub struct Scope {
+pub(crate) struct Scope {
     /// The endpoint.
     pub endpoint: EndpointName,
     /// Keys that last changed in this period are expected in the file.
@@ -40,7 +40,7 @@ pub struct Scope {
 
 /// What a file proves by lacking an effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Coverage {
+pub(crate) struct Coverage {
     /// The period that the file declares complete.
     pub complete: Option<Period>,
     /// How long after an attempt its effect may be booked.
@@ -49,7 +49,7 @@ pub struct Coverage {
 
 /// One thing that is known of a key before it is looked up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fact {
+pub(crate) enum Fact {
     /// The file has an effect with this id. The names are short because millions are written to disk.
     #[serde(rename = "e")]
     Effect(String, Option<Response>),
@@ -66,7 +66,7 @@ pub enum Fact {
 
 /// A key in the list of one region, which may lack the last changes of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
+pub(crate) struct Listed {
     /// Whether it is completed.
     pub is_completed: bool,
     /// Whether it is released.
@@ -77,7 +77,7 @@ pub struct Listed {
 
 /// All facts of a key.
 #[derive(Clone, Debug, Default)]
-pub struct Case {
+pub(crate) struct Case {
     /// The key.
     pub key: String,
     /// Its entry in the store's list.
@@ -94,7 +94,7 @@ pub struct Case {
 
 /// What the list alone says of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Triage {
+pub(crate) enum Triage {
     /// File and store agree.
     Matches,
     /// The file lacks the key, which does not belong to the period.
@@ -108,7 +108,7 @@ impl Coverage {
     ///
     /// # Errors
     /// The reason why it may have.
-    pub fn check(&self, record: &KeyRecord) -> Result<(), String> {
+    pub(crate) fn check(&self, record: &KeyRecord) -> Result<(), String> {
         if record.has_checkpoint {
             return Err("it has a checkpoint, so some of its steps ran".to_owned());
         }
@@ -132,12 +132,12 @@ impl Coverage {
 impl Case {
     /// A key without facts.
     #[must_use]
-    pub fn new(key: String) -> Self {
+    pub(crate) fn new(key: String) -> Self {
         Self { key, ..Self::default() }
     }
 
     /// Adds a fact. Effects with the same id have to follow each other, and count once.
-    pub fn add(&mut self, fact: Fact) {
+    pub(crate) fn add(&mut self, fact: Fact) {
         match fact {
             // A scan may pass a key twice while it changes, in either order. States that disagree count as neither
             // completed nor released, so the key is looked up.
@@ -166,20 +166,20 @@ impl Case {
 
     /// Whether both the file and the store's list have the key.
     #[must_use]
-    pub const fn is_common(&self) -> bool {
+    pub(crate) const fn is_common(&self) -> bool {
         self.runs > 0 && self.listed.is_some()
     }
 
     /// The response to complete the key with: that of the file, or only the effect. `None` without an effect.
     #[must_use]
-    pub fn response(&self) -> Option<Response> {
+    pub(crate) fn response(&self) -> Option<Response> {
         let named = || Some(Response::Lost { effect: self.effects.first()?.clone() });
         self.response.clone().or_else(named)
     }
 
     /// Whether the key has to be looked up.
     #[must_use]
-    pub fn triage(&self, period: Period) -> Triage {
+    pub(crate) fn triage(&self, period: Period) -> Triage {
         match (self.runs, self.listed) {
             (0, None) => Triage::Outside,
             (0, Some(listed)) if !(period.from_ms..period.to_ms).contains(&listed.changed_ms) => Triage::Outside,
@@ -192,7 +192,7 @@ impl Case {
 
     /// The lines of the plan for this key. None if it matches.
     #[must_use]
-    pub fn decide(&self, found: &Found, scope: &Scope) -> Vec<Line> {
+    pub(crate) fn decide(&self, found: &Found, scope: &Scope) -> Vec<Line> {
         let line = |(finding, action, reason): (Finding, Action, String)| self.line(found, finding, action, reason);
         if let Found::Record(record) = found
             && record.endpoint != scope.endpoint.as_str()

@@ -27,7 +27,7 @@ const DECLARATION: &str = "# complete from=2026-11-01T00:00:00Z to=2026-11-08T00
 
 /// One run of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Effect {
+pub(crate) struct Effect {
     /// The idempotency key.
     pub key: IdempotencyKey,
     /// The target's name for what it did, such as the id of a charge.
@@ -40,7 +40,7 @@ pub struct Effect {
 
 /// What a key is completed with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Response {
+pub(crate) enum Response {
     /// A response that the file or the plan has.
     Known {
         /// The HTTP status.
@@ -57,7 +57,7 @@ pub enum Response {
 
 /// What a file says besides its effects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FileFacts {
+pub(crate) struct FileFacts {
     /// The number of rows with an effect, including repeated ones.
     pub rows: u64,
     /// The period of which it declares to have every effect.
@@ -70,7 +70,7 @@ pub struct FileFacts {
 
 /// Reads the lines of an effects file.
 #[derive(Debug)]
-pub struct EffectsFile {
+pub(crate) struct EffectsFile {
     rows: Rows,
     is_json: bool,
     content: Content,
@@ -111,13 +111,14 @@ impl Response {
 impl EffectsFile {
     /// Reads a file with these column names. It may not declare a period that ends after `now_ms`.
     #[must_use]
-    pub fn new(key_column: &str, effect_column: &str, now_ms: u64) -> Self {
+    #[cfg(test)]
+    pub(crate) fn new(key_column: &str, effect_column: &str, now_ms: u64) -> Self {
         Self::with_recipe(key_column, effect_column, KeyRecipe::default(), now_ms)
     }
 
     /// The same for a file whose keys are not in their stored form.
     #[must_use]
-    pub fn with_recipe(key_column: &str, effect_column: &str, recipe: KeyRecipe, now_ms: u64) -> Self {
+    pub(crate) fn with_recipe(key_column: &str, effect_column: &str, recipe: KeyRecipe, now_ms: u64) -> Self {
         let scope_column = recipe.scope_column.as_deref().unwrap_or(key_column);
         let content = Content {
             names: [key_column, effect_column, scope_column].map(rows::column_name),
@@ -146,7 +147,7 @@ impl EffectsFile {
     ///
     /// # Errors
     /// If the line may be an effect and cannot be read with certainty.
-    pub fn push(&mut self, number: u64, line: &str) -> Result<Option<Effect>, BadLine> {
+    pub(crate) fn push(&mut self, number: u64, line: &str) -> Result<Option<Effect>, BadLine> {
         let bad = |why| BadLine { number, why };
         // A damaged first line of JSON must not pass for a title.
         self.is_json |= !self.rows.has_header() && (rows::trim(line).starts_with('{') || line.contains("\":"));
@@ -199,7 +200,7 @@ impl EffectsFile {
     ///
     /// # Errors
     /// If it has no header, or ends inside quotes.
-    pub fn finish(self) -> Result<FileFacts, BadLine> {
+    pub(crate) fn finish(self) -> Result<FileFacts, BadLine> {
         if !self.is_json {
             self.rows.finish()?;
         }

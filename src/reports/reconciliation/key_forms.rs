@@ -16,7 +16,7 @@ const MAX_RECEIVERS: u8 = 8;
 
 /// How the cell of an effects file becomes the stored key. The default takes the cell as it is.
 #[derive(Clone, Debug, Default)]
-pub struct KeyRecipe {
+pub(crate) struct KeyRecipe {
     /// The name before the id, as in `refund:1001` and `stripe:evt_1`.
     pub name: Option<String>,
     /// The scope of all keys, such as the endpoint of a webhook.
@@ -28,7 +28,7 @@ pub struct KeyRecipe {
 /// The scope that a row and the flags give to a signed webhook's event. Its stored key has only a digest of the scope, from
 /// which the keys of other receivers cannot be computed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct EventScope {
+pub(crate) struct EventScope {
     /// The file has only the id of the event, which does not show its receiver. Of two rows, such a one is the greater.
     is_computed: bool,
     text: String,
@@ -36,7 +36,7 @@ pub struct EventScope {
 
 /// What can be seen of the way in which a key was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KeyForm {
+pub(crate) struct KeyForm {
     is_scoped: bool,
     /// Tagged child keys are not recognised: they look like the first keys of a client.
     is_child: bool,
@@ -75,7 +75,7 @@ impl KeyRecipe {
 impl KeyForm {
     /// The form of a key.
     #[must_use]
-    pub fn of(key: &str) -> Self {
+    pub(crate) fn of(key: &str) -> Self {
         let parsed = IdempotencyKey::parse(key).ok();
         let unscoped = parsed.as_ref().map_or(key, IdempotencyKey::unscoped);
         Self {
@@ -87,7 +87,7 @@ impl KeyForm {
 
     /// Why a key of this form is not the one of an endpoint that stores the form `stored`, and what to do.
     #[must_use]
-    pub const fn difference(self, stored: Self) -> Option<&'static str> {
+    pub(crate) const fn difference(self, stored: Self) -> Option<&'static str> {
         Some(if self.is_child && !stored.is_child {
             "the file has a child key, from which the request's key cannot be computed: export that key"
         } else if stored.is_scoped && !self.is_scoped {
@@ -105,7 +105,7 @@ impl KeyForm {
 
     /// The same for an endpoint that stores several forms. `None` also if none is known.
     #[must_use]
-    pub fn unlike(self, stored: &BTreeSet<Self>) -> Option<&'static str> {
+    pub(crate) fn unlike(self, stored: &BTreeSet<Self>) -> Option<&'static str> {
         self.difference(*stored.first().filter(|_| !stored.contains(&self))?)
     }
 }
@@ -117,7 +117,7 @@ impl KeyForm {
 /// the owners, so the second receiver would take the first key. If `key` was computed from the id of the event, the
 /// receiver may also have had any later one.
 #[must_use]
-pub fn receiver_keys(key: &str, endpoint: &str, given: Option<&EventScope>) -> Option<Vec<IdempotencyKey>> {
+pub(crate) fn receiver_keys(key: &str, endpoint: &str, given: Option<&EventScope>) -> Option<Vec<IdempotencyKey>> {
     let Some(event) = IdempotencyKey::parse(key).ok().as_ref().and_then(signed_event) else {
         return Some(Vec::new());
     };

@@ -29,7 +29,7 @@ const TOO_MANY: &str = "too many keys differ to rule out changed spellings: chec
 
 /// The keys on which file and store disagree.
 #[derive(Debug, Default)]
-pub struct Lookalikes {
+pub(crate) struct Lookalikes {
     /// Keys with an effect that the store does not account for.
     surplus: Spellings,
     /// Keys without an effect.
@@ -54,17 +54,17 @@ struct Spellings {
 
 impl Lookalikes {
     /// Notes that a key of the file is also in the store.
-    pub const fn add_common_key(&mut self) {
+    pub(crate) const fn add_common_key(&mut self) {
         self.has_common_key = true;
     }
 
     /// Notes a key that the store lists.
-    pub fn add_stored_key(&mut self, key: &str) {
+    pub(crate) fn add_stored_key(&mut self, key: &str) {
         self.stored_forms.insert(KeyForm::of(key));
     }
 
     /// Notes the key of a line.
-    pub fn add(&mut self, line: &Line) {
+    pub(crate) fn add(&mut self, line: &Line) {
         if line.finding == Finding::UnknownKey {
             self.has_unknown_key = true;
             self.has_unknown_child |= is_child(&line.key);
@@ -82,7 +82,7 @@ impl Lookalikes {
 
     /// Changes a line to `look` if its key may be confused with another. All lines have to be added before.
     #[must_use]
-    pub fn screen(&self, line: Line) -> Line {
+    pub(crate) fn screen(&self, line: Line) -> Line {
         let (key, folded) = (line.key.as_str(), fold(&line.key));
         if line.finding != Finding::NoEffect {
             if self.missing.is_full {
@@ -105,7 +105,7 @@ impl Lookalikes {
     /// The same for a line with an effect, beside any number of keys without one. The caller sorts those by [`fold`],
     /// and passes the first fold that is not below that of the line's key.
     #[must_use]
-    pub fn screen_effect(&self, line: Line, next_missing: Option<&str>) -> Line {
+    pub(crate) fn screen_effect(&self, line: Line, next_missing: Option<&str>) -> Line {
         if line.finding == Finding::UnknownKey
             && let Some(difference) = KeyForm::of(&line.key).unlike(&self.stored_forms)
         {
@@ -149,7 +149,7 @@ fn is_child(key: &str) -> bool {
 
 /// What is left of a key however its spelling is changed: its letters and digits, in lower case.
 #[must_use]
-pub fn fold(key: &str) -> String {
+pub(crate) fn fold(key: &str) -> String {
     // A target may have a key as its client sent it, without the scope.
     let parsed = IdempotencyKey::parse(key);
     let key = parsed.as_ref().map_or(key, IdempotencyKey::unscoped);

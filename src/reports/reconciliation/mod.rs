@@ -21,21 +21,21 @@
 //! A released key runs again, so every doubt ends in `look`.
 
 mod cells;
-pub mod decide;
-pub mod effects;
+pub(crate) mod decide;
+pub(crate) mod effects;
 #[cfg(test)]
 mod export_tests;
-pub mod key_forms;
-pub mod lookalikes;
-pub mod plan;
-pub mod record;
+pub(crate) mod key_forms;
+pub(crate) mod lookalikes;
+pub(crate) mod plan;
+pub(crate) mod record;
 pub(crate) mod review;
-pub mod rows;
-pub mod sealing;
+pub(crate) mod rows;
+pub(crate) mod sealing;
 pub(crate) mod selection;
 mod skipped_effects;
-pub mod step;
-pub mod summary;
+pub(crate) mod step;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
@@ -47,7 +47,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 /// A line of a file that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {number}: {why}")]
-pub struct BadLine {
+pub(crate) struct BadLine {
     /// Its number, from 1.
     pub number: u64,
     /// What is wrong, and what to do.
@@ -56,7 +56,7 @@ pub struct BadLine {
 
 /// A period, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Period {
+pub(crate) struct Period {
     /// Its first moment.
     pub from_ms: u64,
     /// The first moment after it.
@@ -68,7 +68,7 @@ impl Period {
     ///
     /// # Errors
     /// If a text is no such time, or the period is empty.
-    pub fn parse(from: &str, to: &str) -> Result<Self, String> {
+    pub(crate) fn parse(from: &str, to: &str) -> Result<Self, String> {
         let unix_ms = |text: &str| {
             let time = DateTime::parse_from_rfc3339(text).ok();
             time.and_then(|time| u64::try_from(time.timestamp_millis()).ok()).ok_or_else(|| {

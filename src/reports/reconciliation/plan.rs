@@ -27,7 +27,7 @@ const COLUMNS: [&str; 9] =
 
 /// What is to be done about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Action {
+pub(crate) enum Action {
     /// Record that it ran.
     Complete,
     /// Record that it did not run, so that a retry runs.
@@ -40,7 +40,7 @@ pub enum Action {
 
 /// How file and store disagree on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Finding {
+pub(crate) enum Finding {
     /// It has several effects.
     RanTwice,
     /// It has an effect, and a record without a response.
@@ -53,7 +53,7 @@ pub enum Finding {
 
 /// What a plan was made for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Binding {
+pub(crate) struct Binding {
     /// The id of the cluster.
     pub cluster: String,
     /// The tenant.
@@ -66,7 +66,7 @@ pub struct Binding {
 
 /// A line of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
+pub(crate) struct Line {
     /// What is to be done.
     pub action: Action,
     /// The key.
@@ -87,7 +87,7 @@ pub struct Line {
 
 /// Reads the lines of a plan.
 #[derive(Debug)]
-pub struct PlanFile {
+pub(crate) struct PlanFile {
     rows: Rows,
     settings: BTreeMap<String, Row>,
     columns: Option<[Option<usize>; 9]>,
@@ -96,7 +96,7 @@ pub struct PlanFile {
 impl Action {
     /// The word in plans and reports.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Complete => "complete",
             Self::Release => "release",
@@ -109,7 +109,7 @@ impl Action {
 impl Finding {
     /// The word in plans and reports.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::RanTwice => "ran_twice",
             Self::Unrecorded => "unrecorded",
@@ -122,7 +122,7 @@ impl Finding {
 impl Binding {
     /// The text of a plan before its lines.
     #[must_use]
-    pub fn head(&self) -> String {
+    pub(crate) fn head(&self) -> String {
         let Coverage { complete, margin } = self.coverage;
         let times = complete.map(|period| [period.from_ms, period.to_ms].map(rfc3339));
         let [from, to] = times.unwrap_or_default();
@@ -143,13 +143,13 @@ impl Binding {
 impl Line {
     /// Whether the key has had an effect, and applying the line leaves it without a response.
     #[must_use]
-    pub const fn leaves_unprotected(&self) -> bool {
+    pub(crate) const fn leaves_unprotected(&self) -> bool {
         matches!((self.action, self.finding), (Action::Look, Finding::Unrecorded | Finding::UnknownKey))
     }
 
     /// The line as a row of the plan, with its line end.
     #[must_use]
-    pub fn to_csv(&self) -> String {
+    pub(crate) fn to_csv(&self) -> String {
         // Without the letter, a spreadsheet would save 1.10 as 1.1.
         let grant = self.grant.map(|grant| format!("g{}.{}", grant.epoch, grant.sequence)).unwrap_or_default();
         let (status, body) = match &self.response {
@@ -203,7 +203,7 @@ impl PlanFile {
     ///
     /// # Errors
     /// If that line is invalid.
-    pub fn push(&mut self, number: u64, line: &str) -> Result<Option<(u64, Line)>, BadLine> {
+    pub(crate) fn push(&mut self, number: u64, line: &str) -> Result<Option<(u64, Line)>, BadLine> {
         match self.rows.push(number, line)? {
             None => Ok(None),
             Some(Item::Title(row)) => {
@@ -227,7 +227,7 @@ impl PlanFile {
     ///
     /// # Errors
     /// If the file is no plan, or the rows before its header were changed.
-    pub fn finish(self) -> Result<Binding, BadLine> {
+    pub(crate) fn finish(self) -> Result<Binding, BadLine> {
         self.setting(FIRST_ROW, |version, _| match version {
             VERSION => Ok(()),
             other => Err(format!("the plan has version {}, and this program reads {VERSION}", excerpt(other))),
@@ -257,7 +257,7 @@ impl PlanFile {
 ///
 /// # Errors
 /// If the text is no duration, or is zero.
-pub fn margin(text: &str) -> Result<Span, String> {
+pub(crate) fn margin(text: &str) -> Result<Span, String> {
     let span: Span = text.parse()?;
     if span.ms() == 0 {
         return Err("a margin of zero allows for no late settlement: write for example 3d".to_owned());

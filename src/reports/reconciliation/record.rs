@@ -7,7 +7,7 @@ use crate::rules::reservation::record::RecordState;
 
 /// The answer of the region that acts for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub(crate) enum Found {
     /// The key has a record.
     Record(KeyRecord),
     /// It has none, or only one in a region that was lost.
@@ -20,7 +20,7 @@ pub enum Found {
 
 /// A fencing token, as a plan keeps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Grant {
+pub(crate) struct Grant {
     /// The epoch.
     pub epoch: u64,
     /// The position in that epoch.
@@ -29,7 +29,7 @@ pub struct Grant {
 
 /// The record of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRecord {
+pub(crate) struct KeyRecord {
     /// Its state.
     pub state: RecordState,
     /// The endpoint of its last grant.
@@ -49,7 +49,7 @@ pub struct KeyRecord {
 impl Found {
     /// The name of the key's state, as in the API. Empty if it is not known.
     #[must_use]
-    pub const fn state_name(&self) -> &'static str {
+    pub(crate) const fn state_name(&self) -> &'static str {
         match self {
             Self::Unanswered(_) => "",
             Self::InDoubt(_) => "in_doubt",

@@ -11,7 +11,7 @@ const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
 /// A row that is not blank. Its cells are trimmed, and the last one is not empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub(crate) struct Row {
     /// The number of its first line.
     pub number: u64,
     /// Its cells.
@@ -22,7 +22,7 @@ pub struct Row {
 
 /// Reads the lines of a file.
 #[derive(Debug)]
-pub struct Rows {
+pub(crate) struct Rows {
     /// The columns by which the header is recognised.
     required: [String; 2],
     /// The separator of a line `sep=`.
@@ -49,7 +49,7 @@ enum Malformed {
 
 /// What a line is, or ends.
 #[derive(Debug)]
-pub enum Item {
+pub(crate) enum Item {
     /// A row before the header.
     Title(Row),
     /// A row after the header.
@@ -65,13 +65,13 @@ impl Row {
 
     /// The cell in a column. Empty if there is none.
     #[must_use]
-    pub fn cell(&self, column: Option<usize>) -> &str {
+    pub(crate) fn cell(&self, column: Option<usize>) -> &str {
         column.and_then(|at| self.cells.get(at)).map_or("", String::as_str)
     }
 
     /// The error that names this row.
     #[must_use]
-    pub fn bad(&self, why: String) -> BadLine {
+    pub(crate) fn bad(&self, why: String) -> BadLine {
         BadLine { number: self.number, why }
     }
 }
@@ -79,13 +79,13 @@ impl Row {
 impl Rows {
     /// Reads a file whose header has these columns.
     #[must_use]
-    pub fn new(required: [&str; 2]) -> Self {
+    pub(crate) fn new(required: [&str; 2]) -> Self {
         Self { required: required.map(column_name), declared_separator: None, header: None, open: None }
     }
 
     /// Whether the header was read.
     #[must_use]
-    pub const fn has_header(&self) -> bool {
+    pub(crate) const fn has_header(&self) -> bool {
         self.header.is_some()
     }
 
@@ -96,7 +96,7 @@ impl Rows {
 
     /// The position of a column, from 0.
     #[must_use]
-    pub fn column(&self, name: &str) -> Option<usize> {
+    pub(crate) fn column(&self, name: &str) -> Option<usize> {
         let name = column_name(name);
         self.header.as_ref()?.names.iter().position(|known| *known == name)
     }
@@ -106,7 +106,7 @@ impl Rows {
     ///
     /// # Errors
     /// For such a row.
-    pub fn check_width(&self, row: &Row) -> Result<(), String> {
+    pub(crate) fn check_width(&self, row: &Row) -> Result<(), String> {
         let Some(Header { separator, names, width }) = &self.header else { return Ok(()) };
         let (found, expected) = if row.cells.len() > names.len() {
             (row.cells.len(), names.len())
@@ -124,7 +124,7 @@ impl Rows {
 
     /// Whether a row of one cell has a cell for each column if another separator splits it.
     #[must_use]
-    pub fn has_other_separator(&self, row: &Row) -> bool {
+    pub(crate) fn has_other_separator(&self, row: &Row) -> bool {
         let (Some(header), [text]) = (&self.header, row.cells.as_slice()) else { return false };
         let mut others = SEPARATORS.into_iter().filter(|other| *other != header.separator);
         others.any(|other| text.split(other).count() >= header.names.len())
@@ -134,7 +134,7 @@ impl Rows {
     ///
     /// # Errors
     /// If quotes are misplaced, or the header is missing, ambiguous or followed by another.
-    pub fn push(&mut self, number: u64, line: &str) -> Result<Option<Item>, BadLine> {
+    pub(crate) fn push(&mut self, number: u64, line: &str) -> Result<Option<Item>, BadLine> {
         let Some(Header { separator, names, .. }) = &self.header else { return self.push_title(number, line) };
         let (number, parsed) = match &mut self.open {
             None => (number, split(line, *separator)),
@@ -178,7 +178,7 @@ impl Rows {
     ///
     /// # Errors
     /// If it has no header, or ends inside quotes.
-    pub fn finish(&self) -> Result<(), BadLine> {
+    pub(crate) fn finish(&self) -> Result<(), BadLine> {
         match (&self.header, &self.open) {
             (None, _) => Err(self.no_header()),
             (Some(_), Some((number, _))) => Err(open_quote(*number)),

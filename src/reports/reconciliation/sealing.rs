@@ -20,11 +20,11 @@ use crate::base::limits;
 use crate::rules::reservation::record::RecordState;
 
 /// The beginning of a marker key.
-pub const MARKER_PREFIX: &str = "holdfast-seal.";
+pub(crate) const MARKER_PREFIX: &str = "holdfast-seal.";
 
 /// A key that was looked up.
 #[derive(Clone, Debug)]
-pub struct Standing {
+pub(crate) struct Standing {
     /// Its record.
     pub found: Found,
     /// The length of its lease.
@@ -35,7 +35,7 @@ pub struct Standing {
 
 /// What to do next for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SealStep {
+pub(crate) enum SealStep {
     /// Nothing: no retry runs.
     Done,
     /// Reserve it with the fingerprint of a seal, and complete it.
@@ -52,7 +52,7 @@ pub enum SealStep {
 
 /// What the lookups of all keys of a file have shown, before anything is changed.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub(crate) struct Survey {
     endpoint: String,
     policy_retention_ms: u64,
     /// The forms of the keys that requests to the endpoint have had. Seals prove nothing: an earlier run may have made
@@ -68,18 +68,18 @@ pub struct Survey {
 
 impl Standing {
     /// A key that is absent, or was released before a restore.
-    pub const FREE: Self = Self { found: Found::Nothing, lease_ms: 0, kept_ms: 0 };
+    pub(crate) const FREE: Self = Self { found: Found::Nothing, lease_ms: 0, kept_ms: 0 };
 }
 
 impl Survey {
     /// Begins the survey of an endpoint whose policy has this retention.
     #[must_use]
-    pub fn new(endpoint: &str, policy_retention_ms: u64) -> Self {
+    pub(crate) fn new(endpoint: &str, policy_retention_ms: u64) -> Self {
         Self { endpoint: endpoint.to_owned(), policy_retention_ms, ..Self::default() }
     }
 
     /// Notes a key of the file.
-    pub fn add(&mut self, key: &str, standing: &Standing) {
+    pub(crate) fn add(&mut self, key: &str, standing: &Standing) {
         self.example.get_or_insert_with(|| key.to_owned());
         self.has_lost_key |=
             !matches!(&standing.found, Found::Record(record) if !record.is_seal && !record.state.is_free());
@@ -95,7 +95,7 @@ impl Survey {
 
     /// Whether the file has a key that a request to the endpoint has had.
     #[must_use]
-    pub fn has_common_key(&self) -> bool {
+    pub(crate) fn has_common_key(&self) -> bool {
         !self.common_forms.is_empty()
     }
 
@@ -111,7 +111,7 @@ impl Survey {
 
     /// Why the file may have no common key, and what to do. `stored` is any key of the endpoint, if one was found.
     #[must_use]
-    pub fn likely_cause(&self, stored: Option<&str>) -> String {
+    pub(crate) fn likely_cause(&self, stored: Option<&str>) -> String {
         const EARLIER: &str = "let the export begin before the backup";
         match (&self.example, &self.other_endpoint, stored) {
             (None, _, _) => format!("the file has no effects: {EARLIER}"),
@@ -133,7 +133,7 @@ impl Survey {
     /// The retention to request, if callers request more than the policy gives. A webhook keeps its events for 31 days,
     /// so a seal with the 3 days of its policy would let a later delivery run.
     #[must_use]
-    pub fn retention_ms(&self) -> Option<u64> {
+    pub(crate) fn retention_ms(&self) -> Option<u64> {
         // The retention of a tagged key counts from its own time, which is ahead if its client's clock is.
         let is_longer = self.longest_kept_ms > self.policy_retention_ms.saturating_add(limits::TARGET_CLOCK_SKEW_MS);
         is_longer.then_some(self.longest_kept_ms.min(*limits::RETENTION_MS.end()))
@@ -141,7 +141,7 @@ impl Survey {
 
     /// The next step for a key. All keys have to be added before.
     #[must_use]
-    pub fn next(&self, standing: &Standing) -> SealStep {
+    pub(crate) fn next(&self, standing: &Standing) -> SealStep {
         let record = match &standing.found {
             Found::Record(record) => record,
             Found::Nothing => return SealStep::Seal,
@@ -174,7 +174,7 @@ impl Survey {
 
     /// Why a key of the file is probably not the one that its retry has. All keys have to be added before.
     #[must_use]
-    pub fn doubt(&self, key: &str) -> Option<&'static str> {
+    pub(crate) fn doubt(&self, key: &str) -> Option<&'static str> {
         KeyForm::of(key).unlike(&self.common_forms)
     }
 }

@@ -11,11 +11,11 @@ use super::record::{Found, Grant};
 use crate::rules::reservation::record::RecordState;
 
 /// The fingerprint of a seal.
-pub const SEAL_FINGERPRINT: &[u8] = b"holdfast reconcile";
+pub(crate) const SEAL_FINGERPRINT: &[u8] = b"holdfast reconcile";
 
 /// What to do next for a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step<'a> {
+pub(crate) enum Step<'a> {
     /// Nothing: the key is as the line wants it.
     Done,
     /// Nothing: the line does not hold, for this reason.
@@ -30,7 +30,7 @@ pub enum Step<'a> {
 
 /// The next step for a line.
 #[must_use]
-pub fn next<'a>(line: &'a Line, found: &Found, binding: &Binding) -> Step<'a> {
+pub(crate) fn next<'a>(line: &'a Line, found: &Found, binding: &Binding) -> Step<'a> {
     let response = match (line.action, &line.response) {
         (Action::Complete, Some(response)) => Some(response),
         (Action::Release, _) => None,

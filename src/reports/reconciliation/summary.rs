@@ -26,7 +26,7 @@ const UNPROTECTED: &[Column] = &[KEY, REASON];
 
 /// The counts of a comparison.
 #[derive(Debug, Default)]
-pub struct Planned {
+pub(crate) struct Planned {
     /// Keys on which file and store agree.
     pub matches: u64,
     /// Open conflicts of the endpoint.
@@ -43,7 +43,7 @@ pub struct Planned {
 
 /// What became of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Applied {
+pub(crate) enum Applied {
     /// This run changed the key.
     Changed,
     /// The key was as the line wants it.
@@ -54,7 +54,7 @@ pub enum Applied {
 
 /// The counts of a run that applies a plan.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// Keys that this run changed.
     pub changed: usize,
     /// Lines `complete` and `release` that it has not reached.
@@ -70,7 +70,7 @@ pub struct Progress {
 
 /// The counts of a run of `--seal`.
 #[derive(Debug, Default)]
-pub struct SealCounts {
+pub(crate) struct SealCounts {
     /// Keys of the file.
     pub keys: u64,
     /// Keys that were completed before this run.
@@ -85,7 +85,7 @@ pub struct SealCounts {
 
 impl Planned {
     /// Notes the last change of a key that both file and store have.
-    pub fn add_common_key(&mut self, changed_ms: u64) {
+    pub(crate) fn add_common_key(&mut self, changed_ms: u64) {
         let (first, last) = self.common_ms.unwrap_or((changed_ms, changed_ms));
         self.common_ms = Some((first.min(changed_ms), last.max(changed_ms)));
     }
@@ -115,7 +115,7 @@ impl Planned {
     }
 
     /// Counts a line of the plan.
-    pub fn add(&mut self, line: &Line) {
+    pub(crate) fn add(&mut self, line: &Line) {
         *self.findings.entry((line.finding, line.action)).or_default() += 1;
         self.unprotected += u64::from(line.leaves_unprotected());
         let shown = self.shown.entry(line.action).or_default();
@@ -128,7 +128,14 @@ impl Planned {
 
     /// The report. `plan` is the path of the plan.
     #[must_use]
-    pub fn document(self, binding: &Binding, scope: &Scope, file: &FileFacts, plan: &str, now_ms: u64) -> Document {
+    pub(crate) fn document(
+        self,
+        binding: &Binding,
+        scope: &Scope,
+        file: &FileFacts,
+        plan: &str,
+        now_ms: u64,
+    ) -> Document {
         let lines_of =
             |wanted| self.findings.iter().filter(|((_, action), _)| *action == wanted).map(|(_, lines)| lines).sum();
         let (lines, releases): (u64, u64) = (self.findings.values().sum(), lines_of(Action::Release));
@@ -181,7 +188,7 @@ impl Planned {
 
 impl Progress {
     /// Counts a line. Returns the reason of a skipped line that the report has no room for.
-    pub fn add(&mut self, number: u64, line: &Line, applied: Applied) -> Option<String> {
+    pub(crate) fn add(&mut self, number: u64, line: &Line, applied: Applied) -> Option<String> {
         self.waiting = self.waiting.saturating_sub(1);
         let (result, reason) = match applied {
             Applied::AlreadyDone => {
@@ -210,7 +217,7 @@ impl Progress {
 
     /// The report.
     #[must_use]
-    pub fn document(self, binding: &Binding, now_ms: u64) -> Document {
+    pub(crate) fn document(self, binding: &Binding, now_ms: u64) -> Document {
         let counts = [
             ("changed", self.changed as u64),
             ("already_done", self.already_done),
@@ -245,7 +252,7 @@ impl Progress {
 
 impl SealCounts {
     /// Counts a key that stays unprotected. Returns whether the report has room to name it.
-    pub fn add_unprotected(&mut self, key: &str, reason: &str) -> bool {
+    pub(crate) fn add_unprotected(&mut self, key: &str, reason: &str) -> bool {
         self.unprotected += 1;
         let has_room = self.shown.len() < limits::MAX_SHOWN_UNPROTECTED;
         if has_room {
@@ -254,13 +261,7 @@ impl SealCounts {
         has_room
     }
 
-    /// The report. It fails unless every key is known to be protected.
-    #[must_use]
-    pub fn document(self, tenant: &str, endpoint: &str, file: &FileFacts, now_ms: u64) -> Document {
-        self.report(tenant, endpoint, file, now_ms, false)
-    }
-
-    /// The report of a run or of a dry run, whose verdict must not say that keys are protected.
+    /// The report. It fails unless every key is known to be protected, and that of a dry run does not say that any is.
     pub(crate) fn report(
         self,
         tenant: &str,
@@ -299,7 +300,7 @@ impl SealCounts {
 
 /// The warning of a plan that leaves this number of keys with an effect to people.
 #[must_use]
-pub fn unprotected_note(keys: u64) -> Option<String> {
+pub(crate) fn unprotected_note(keys: u64) -> Option<String> {
     (keys > 0).then(|| {
         format!(
             "Keys with an effect that the plan does not protect: {}. Their retries may run again: see their lines \

@@ -44,7 +44,7 @@ pub enum Permission {
 
 /// Why a caller is refused. No message depends on whether a tenant or a key exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AccessRefusal {
+pub(crate) enum AccessRefusal {
     /// The request has neither a token nor a client certificate.
     #[error("the request has no credentials: send the header `authorization: Bearer TOKEN`, or a client certificate")]
     NoCredentials,
@@ -90,7 +90,7 @@ pub enum AccessRefusal {
 
 /// Why a JWT is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JwtRefusal {
+pub(crate) enum JwtRefusal {
     /// It cannot be parsed, is too long, or lacks a claim.
     #[error("the JWT is malformed: send one of up to 16 KiB with the claims iss, aud, sub and exp")]
     Malformed,
@@ -138,13 +138,13 @@ impl Role {
 
     /// Whether a credential of this role can be limited to some tenants.
     #[must_use]
-    pub const fn has_tenants(self) -> bool {
+    pub(crate) const fn has_tenants(self) -> bool {
         matches!(self, Self::Service | Self::Worker)
     }
 
     /// Whether reads of stored data are audited for this role. For a service they are its ordinary work.
     #[must_use]
-    pub const fn has_audited_reads(self) -> bool {
+    pub(crate) const fn has_audited_reads(self) -> bool {
         !matches!(self, Self::Service | Self::Worker)
     }
 
@@ -183,7 +183,7 @@ impl Permission {
     /// Whether a credential keeps the permission for [`crate::base::limits::CREDENTIAL_GRACE_MS`] after it has expired. An
     /// effect that ran has to be recorded, or its retry would run it again.
     #[must_use]
-    pub const fn outlasts_expiry(self) -> bool {
+    pub(crate) const fn outlasts_expiry(self) -> bool {
         matches!(self, Self::Discover | Self::FinishGrant)
     }
 }
@@ -191,7 +191,7 @@ impl Permission {
 impl AccessRefusal {
     /// Whether the call is not allowed, although no credential is missing or invalid.
     #[must_use]
-    pub const fn is_forbidden(self) -> bool {
+    pub(crate) const fn is_forbidden(self) -> bool {
         matches!(self, Self::Role(_) | Self::Tenant | Self::Restored | Self::ForeignPage)
     }
 }

@@ -203,7 +203,7 @@ pub struct ConfigCommand {
 impl ConfigCommand {
     /// Approximate size in a log entry, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         let kind = match &self.kind {
             ConfigChange::SetPolicies { sources, policies, .. } => {
                 let texts = sources.iter().map(|source| source.name.len() + source.text.len());

@@ -77,14 +77,14 @@ pub struct CredentialSet {
 
 /// The access token that consists of these random bytes.
 #[must_use]
-pub fn format_token(random: &[u8; 32]) -> String {
+pub(crate) fn format_token(random: &[u8; 32]) -> String {
     format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random))
 }
 
 impl Proof {
     /// The proof of a caller that presents this access token. `None` if it does not have the form of one.
     #[must_use]
-    pub fn from_token(token: &str) -> Option<Self> {
+    pub(crate) fn from_token(token: &str) -> Option<Self> {
         let random = token.strip_prefix(TOKEN_PREFIX)?;
         let is_base64url = random.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
         (random.len() == TOKEN_CHARACTERS && is_base64url).then(|| Self::Token(Digest::of(token.as_bytes())))
@@ -96,7 +96,7 @@ impl Credential {
     ///
     /// # Errors
     /// The first that applies: it has expired; its role lacks the permission; it is for other tenants.
-    pub fn authorize(
+    pub(crate) fn authorize(
         &self,
         permission: Permission,
         tenant: Option<&str>,
@@ -117,7 +117,7 @@ impl Credential {
 
     /// Whether it expired at least `duration_ms` ago.
     #[must_use]
-    pub fn is_expired_for(&self, duration_ms: u64, now_unix_ms: u64) -> bool {
+    pub(crate) fn is_expired_for(&self, duration_ms: u64, now_unix_ms: u64) -> bool {
         self.expires_at_unix_ms.is_some_and(|at| at.saturating_add(duration_ms) <= now_unix_ms)
     }
 }
@@ -152,25 +152,25 @@ impl fmt::Display for TenantScope {
 impl CredentialSet {
     /// The credential of this name.
     #[must_use]
-    pub fn named(&self, name: &CredentialName) -> Option<&Arc<Credential>> {
+    pub(crate) fn named(&self, name: &CredentialName) -> Option<&Arc<Credential>> {
         self.by_name.get(name)
     }
 
     /// The credential with this proof.
     #[must_use]
-    pub fn proved_by(&self, proof: &Proof) -> Option<&Arc<Credential>> {
+    pub(crate) fn proved_by(&self, proof: &Proof) -> Option<&Arc<Credential>> {
         self.by_proof.get(proof)
     }
 
     /// The credentials in the order of their names: those after `name`, or all.
-    pub fn after(&self, name: Option<&CredentialName>) -> impl Iterator<Item = &Arc<Credential>> {
+    pub(crate) fn after(&self, name: Option<&CredentialName>) -> impl Iterator<Item = &Arc<Credential>> {
         let from = name.map_or(Bound::Unbounded, Bound::Excluded);
         self.by_name.range((from, Bound::Unbounded)).map(|(_, credential)| credential)
     }
 
     /// The seconds until each credential expires, negative after that. Without those that never do, and those that can
     /// no longer finish a grant.
-    pub fn remaining_s(&self, now_unix_ms: u64) -> impl Iterator<Item = (&CredentialName, i64)> {
+    pub(crate) fn remaining_s(&self, now_unix_ms: u64) -> impl Iterator<Item = (&CredentialName, i64)> {
         let current =
             self.by_name.values().filter(move |one| !one.is_expired_for(limits::CREDENTIAL_GRACE_MS, now_unix_ms));
         let seconds = |unix_ms: u64| (unix_ms / 1_000).cast_signed();

@@ -36,7 +36,7 @@ impl ErasureList {
     ///
     /// # Errors
     /// If such an entry does not name what was erased.
-    pub fn add_audited(&mut self, entry: AuditEntry) -> Result<(), String> {
+    pub(crate) fn add_audited(&mut self, entry: AuditEntry) -> Result<(), String> {
         if entry.action == AuditAction::Erase {
             let stated = entry.detail.strip_prefix(STORED_UNTIL).and_then(|time| time.parse().ok());
             self.add(entry.target.try_into()?, stated.unwrap_or(entry.at.unix_ms()));

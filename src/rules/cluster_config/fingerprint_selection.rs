@@ -6,7 +6,7 @@ use holdfast_client::fingerprint::{FingerprintError, Members, Parameters, Parame
 use crate::rules::policy::document::Document;
 
 /// The number of the built-in selection: content type, target and the whole body.
-pub const BUILT_IN: u32 = 1;
+pub(crate) const BUILT_IN: u32 = 1;
 
 /// The request target, as it was sent: the same endpoint with two account IDs in the path is two requests.
 const TARGET: &str = ":path";
@@ -66,13 +66,13 @@ impl SelectionSpec {
 
     /// The built-in selection.
     #[must_use]
-    pub fn built_in() -> Self {
+    pub(crate) fn built_in() -> Self {
         Self { headers: vec![TARGET.to_owned(), "content-type".to_owned()], ..Self::default() }
     }
 
     /// The canonical JSON, as it is stored and sent.
     #[must_use]
-    pub fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         // Cannot fail: the value has only lists of texts.
         serde_json::to_string(self).unwrap_or_default()
     }
@@ -81,7 +81,7 @@ impl SelectionSpec {
     ///
     /// # Errors
     /// If the text is no selection.
-    pub fn from_json(text: &str) -> Result<Self, serde_json::Error> {
+    pub(crate) fn from_json(text: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(text)
     }
 

@@ -35,5 +35,6 @@ pub mod usage;
 pub mod version;
 
 pub use command::{ConfigChange, ConfigCommand, Signature};
-pub use decide::{ConfigDecision, ConfigReply, ConfigWrite, decide};
+pub(crate) use decide::{ConfigDecision, ConfigWrite};
+pub use decide::{ConfigReply, decide};
 pub use state::ClusterConfig;

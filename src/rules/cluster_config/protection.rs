@@ -29,7 +29,7 @@ impl Protection {
 
     /// Whether stored payloads are being encrypted with new keys.
     #[must_use]
-    pub fn is_rotating(&self) -> bool {
+    pub(crate) fn is_rotating(&self) -> bool {
         self.cleanups.values().any(|cleanup| cleanup.erases.is_none() && cleanup.stage < Stage::Scrubbing)
     }
 }
@@ -95,7 +95,7 @@ impl KeySelection {
     }
 
     /// The selections that include a key: its tenant, its scope and itself.
-    pub fn including(key: &RecordKey) -> impl Iterator<Item = Self> {
+    pub(crate) fn including(key: &RecordKey) -> impl Iterator<Item = Self> {
         let text = key.key.as_str();
         let selectors = ["", text.strip_suffix(key.key.unscoped()).unwrap_or_default(), text];
         selectors.into_iter().map(|selector| Self { tenant: key.tenant.clone(), selector: selector.into() })
@@ -103,7 +103,7 @@ impl KeySelection {
 
     /// The key, if it selects a single one.
     #[must_use]
-    pub fn single(&self) -> Option<RecordKey> {
+    pub(crate) fn single(&self) -> Option<RecordKey> {
         Some(RecordKey { tenant: self.tenant.clone(), key: IdempotencyKey::parse(&self.selector).ok()? })
     }
 }
@@ -160,7 +160,7 @@ pub struct Cleanup {
 impl Cleanup {
     /// Whether nodes with this progress have finished the current stage.
     #[must_use]
-    pub const fn is_passed_by(&self, progress: Progress) -> bool {
+    pub(crate) const fn is_passed_by(&self, progress: Progress) -> bool {
         match self.stage {
             Stage::Rewriting | Stage::Verifying => progress.rewritten_round >= self.round,
             Stage::Scrubbing => progress.scrubbed_round >= self.round,
@@ -184,11 +184,11 @@ pub enum Stage {
 
 impl Stage {
     /// All stages, in their order.
-    pub const ALL: [Self; 4] = [Self::Rewriting, Self::Verifying, Self::Scrubbing, Self::Done];
+    pub(crate) const ALL: [Self; 4] = [Self::Rewriting, Self::Verifying, Self::Scrubbing, Self::Done];
 
     /// The name under which the stage is shown.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Rewriting => "rewriting",
             Self::Verifying => "verifying",

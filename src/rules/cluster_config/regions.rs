@@ -66,7 +66,7 @@ impl Failover {
 
     /// What happens to the homes of a lost region, for messages to callers.
     #[must_use]
-    pub const fn outlook(self) -> &'static str {
+    pub(crate) const fn outlook(self) -> &'static str {
         match self {
             Self::Automatic => "another region takes over some seconds after its home lease has expired",
             Self::Manual => {
@@ -110,7 +110,7 @@ pub enum RegionChange {
 
 /// Why a change is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RegionRefusal {
+pub(crate) enum RegionRefusal {
     /// The region does not exist.
     #[error("there is no region {0}: `holdfast ctl region` lists all regions")]
     Unknown(RegionName),
@@ -169,7 +169,7 @@ fn made_by(founders: &BTreeSet<u64>) -> String {
 ///
 /// # Errors
 /// If the change is refused: the first reason that applies, in the order of [`RegionRefusal`].
-pub fn change(
+pub(crate) fn change(
     known: &Regions,
     made: &Regions,
     name: &RegionName,
@@ -265,13 +265,13 @@ fn with_one_survivor(known: &Regions, with_nodes: &Regions, survivor: &RegionNam
 
 /// Whether a region may act for homes.
 #[must_use]
-pub fn may_act(region: &RegionEntry) -> bool {
+pub(crate) fn may_act(region: &RegionEntry) -> bool {
     region.state == RegionState::Active && !region.is_witness
 }
 
 /// Whether the region exists: the cluster was created with it, or its first node has created it.
 #[must_use]
-pub fn is_created(region: &RegionEntry) -> bool {
+pub(crate) fn is_created(region: &RegionEntry) -> bool {
     region.founders.is_empty() || !region.created_on.is_empty()
 }
 

@@ -29,7 +29,7 @@ impl RegistrationSwitches {
 
     /// The switches after that of a tenant with a home.
     #[must_use]
-    pub fn with_tenant(mut self, tenant: TenantId) -> Self {
+    pub(crate) fn with_tenant(mut self, tenant: TenantId) -> Self {
         self.revision = self.revision.saturating_add(1);
         self.tenants.insert(tenant, self.revision);
         self
@@ -43,13 +43,13 @@ impl RegistrationSwitches {
 
     /// Whether the keys of tenants without a home are registered.
     #[must_use]
-    pub const fn is_enabled(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.revision >= FIRST_REVISION
     }
 
     /// The revision from which on the keys of tenants without a home are registered.
     #[must_use]
-    pub fn without_home_since(&self) -> Option<u32> {
+    pub(crate) fn without_home_since(&self) -> Option<u32> {
         self.is_enabled().then_some(FIRST_REVISION)
     }
 
@@ -70,7 +70,7 @@ impl RegistrationSwitches {
 
 /// Whose new untagged keys would be in doubt if a region were lost now: they have a fixed home that is not `global`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Exposure {
+pub(crate) struct Exposure {
     /// Whether those of the tenants without a home would.
     pub without_home: bool,
     /// The tenants with a home, each with whether its keys would.
@@ -79,13 +79,13 @@ pub struct Exposure {
 
 impl Exposure {
     /// The exposed tenants that have a home.
-    pub fn tenants(&self) -> impl Iterator<Item = &TenantId> {
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = &TenantId> {
         self.with_home.iter().filter(|(_, is_exposed)| **is_exposed).map(|(tenant, _)| tenant)
     }
 
     /// Whether a tenant is exposed, or with `None`, any.
     #[must_use]
-    pub fn includes(&self, tenant: Option<&TenantId>) -> bool {
+    pub(crate) fn includes(&self, tenant: Option<&TenantId>) -> bool {
         match tenant {
             Some(tenant) => self.with_home.get(tenant).copied().unwrap_or(self.without_home),
             None => self.without_home || self.tenants().next().is_some(),

@@ -25,7 +25,7 @@ pub struct TenantMove {
 
 /// Why a caller gets no grant. The text follows the name of the tenant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MoveRefusal {
+pub(crate) enum MoveRefusal {
     /// The caller asks only the secondary, which may lack the key.
     #[error("is being moved, or has moved, and this cluster may lack its keys: call cluster {primary}")]
     Secondary {
@@ -41,7 +41,7 @@ pub enum MoveRefusal {
 ///
 /// # Errors
 /// If another caller could get the same key from another cluster.
-pub fn check_caller(last_move: Option<&TenantMove>, nonce: Option<&Nonce>) -> Result<(), MoveRefusal> {
+pub(crate) fn check_caller(last_move: Option<&TenantMove>, nonce: Option<&Nonce>) -> Result<(), MoveRefusal> {
     let after_prefix = nonce.and_then(|nonce| nonce.as_bytes().strip_prefix(BOTH_CLUSTERS_NONCE));
     match (last_move, after_prefix) {
         (Some(part), Some(rest)) if rest.starts_with(&part.id.to_be_bytes()) => Ok(()),

@@ -20,7 +20,7 @@ pub struct RecordSize(pub u64);
 
 /// Usage by tenant and endpoint, in one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PartitionUsage {
+pub(crate) struct PartitionUsage {
     tenants: BTreeMap<TenantId, TenantUsage>,
 }
 
@@ -45,7 +45,7 @@ impl Usage {
 
 impl PartitionUsage {
     /// Counts the replacement of a record. `None` means that there was none before, or is none afterwards.
-    pub fn replace(
+    pub(crate) fn replace(
         &mut self,
         tenant: &TenantId,
         before: Option<(&EndpointName, RecordSize)>,
@@ -60,46 +60,46 @@ impl PartitionUsage {
     }
 
     /// Adds and subtracts usage of an endpoint.
-    pub fn adjust(&mut self, tenant: &TenantId, endpoint: &EndpointName, came: Usage, went: Usage) {
+    pub(crate) fn adjust(&mut self, tenant: &TenantId, endpoint: &EndpointName, came: Usage, went: Usage) {
         self.change(tenant, endpoint, |usage| usage.plus(came).without(went));
     }
 
     /// Sets the usage of an endpoint to the stored value.
-    pub fn set(&mut self, tenant: &TenantId, endpoint: &EndpointName, usage: Usage) {
+    pub(crate) fn set(&mut self, tenant: &TenantId, endpoint: &EndpointName, usage: Usage) {
         self.change(tenant, endpoint, |_| usage);
     }
 
     /// The usage of an endpoint.
     #[must_use]
-    pub fn of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
+    pub(crate) fn of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
         self.tenants.get(tenant).and_then(|usage| usage.endpoints.get(endpoint)).copied().unwrap_or_default()
     }
 
     /// The usage of a tenant.
     #[must_use]
-    pub fn of_tenant(&self, tenant: &TenantId) -> Usage {
+    pub(crate) fn of_tenant(&self, tenant: &TenantId) -> Usage {
         self.tenants.get(tenant).map(|usage| usage.total).unwrap_or_default()
     }
 
     /// The number of a tenant's endpoints that have keys.
     #[must_use]
-    pub fn endpoints(&self, tenant: &TenantId) -> usize {
+    pub(crate) fn endpoints(&self, tenant: &TenantId) -> usize {
         self.tenants.get(tenant).map_or(0, |usage| usage.endpoints.len())
     }
 
     /// The usage of all endpoints of a tenant.
     #[must_use]
-    pub fn endpoints_of(&self, tenant: &TenantId) -> BTreeMap<EndpointName, Usage> {
+    pub(crate) fn endpoints_of(&self, tenant: &TenantId) -> BTreeMap<EndpointName, Usage> {
         self.tenants.get(tenant).map(|usage| usage.endpoints.clone()).unwrap_or_default()
     }
 
     /// The usage of each tenant that has keys.
-    pub fn tenants(&self) -> impl Iterator<Item = (&TenantId, Usage)> {
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = (&TenantId, Usage)> {
         self.tenants.iter().map(|(tenant, usage)| (tenant, usage.total))
     }
 
     /// The usage of all endpoints, by tenant and endpoint.
-    pub fn all(&self) -> impl Iterator<Item = (&TenantId, &EndpointName, Usage)> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&TenantId, &EndpointName, Usage)> {
         self.tenants
             .iter()
             .flat_map(|(tenant, of)| of.endpoints.iter().map(move |(endpoint, usage)| (tenant, endpoint, *usage)))

@@ -25,7 +25,7 @@ impl ClusterVersion {
     /// The version of a cluster whose configuration names none.
     pub const FIRST: Self = Self(10);
     /// The first version with encryption and erasure.
-    pub const DATA_PROTECTION: Self = Self(12);
+    pub(crate) const DATA_PROTECTION: Self = Self(12);
     /// The first version whose nodes store ended records by their expiry.
     pub const RECORDS_BY_EXPIRY: Self = Self(14);
     /// The newest version that this program knows.
@@ -39,37 +39,37 @@ impl ClusterVersion {
 
     /// Whether the fingerprints of new keys have version 2.
     #[must_use]
-    pub const fn has_new_fingerprints(self) -> bool {
+    pub(crate) const fn has_new_fingerprints(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether every node fingerprints requests of which only the beginning is sent.
     #[must_use]
-    pub const fn has_partial_requests(self) -> bool {
+    pub(crate) const fn has_partial_requests(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether every node parses the fields `callers` and `exempt` of a policy.
     #[must_use]
-    pub const fn has_governance_fields(self) -> bool {
+    pub(crate) const fn has_governance_fields(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether every node parses and applies the fields of a policy that keep parts of a response out of the store.
     #[must_use]
-    pub const fn has_response_filters(self) -> bool {
+    pub(crate) const fn has_response_filters(self) -> bool {
         self.0 >= 12
     }
 
     /// Whether every node parses a policy that stores `set-cookie`.
     #[must_use]
-    pub const fn has_stored_cookies(self) -> bool {
+    pub(crate) const fn has_stored_cookies(self) -> bool {
         self.0 >= 14
     }
 
     /// Whether every node stores the stage of a saga, and ignores a checkpoint of an earlier one.
     #[must_use]
-    pub const fn has_saga_stages(self) -> bool {
+    pub(crate) const fn has_saga_stages(self) -> bool {
         self.0 >= 15
     }
 
@@ -105,97 +105,97 @@ impl ClusterVersion {
 
     /// Whether a Claim may take keys whose outcome is not unknown.
     #[must_use]
-    pub const fn has_claim_scopes(self) -> bool {
+    pub(crate) const fn has_claim_scopes(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether the audit log may have the actions of the console, and reads of stored data.
     #[must_use]
-    pub const fn has_console_audit(self) -> bool {
+    pub(crate) const fn has_console_audit(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether the audit log may have signed reviews.
     #[must_use]
-    pub const fn has_reviews(self) -> bool {
+    pub(crate) const fn has_reviews(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether the log may have reports of traffic.
     #[must_use]
-    pub const fn has_traffic(self) -> bool {
+    pub(crate) const fn has_traffic(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether the log may have commands on credentials.
     #[must_use]
-    pub const fn has_credentials(self) -> bool {
+    pub(crate) const fn has_credentials(self) -> bool {
         self.0 >= 11
     }
 
     /// Whether a credential may be for a subject or a group in JWTs.
     #[must_use]
-    pub const fn has_jwt_credentials(self) -> bool {
+    pub(crate) const fn has_jwt_credentials(self) -> bool {
         self.0 >= 12
     }
 
     /// Whether untagged keys may be registered, and their records name their homes.
     #[must_use]
-    pub const fn has_registration(self) -> bool {
+    pub(crate) const fn has_registration(self) -> bool {
         self.0 >= 12
     }
 
     /// Whether every node parses keys that have a scope.
     #[must_use]
-    pub const fn has_scoped_keys(self) -> bool {
+    pub(crate) const fn has_scoped_keys(self) -> bool {
         self.0 >= 12
     }
 
     /// Whether every node parses `backup` as a role and as an audit action.
     #[must_use]
-    pub const fn has_backup_role(self) -> bool {
+    pub(crate) const fn has_backup_role(self) -> bool {
         self.0 >= 12
     }
 
     /// Whether responses and checkpoints may be encrypted and erased.
     #[must_use]
-    pub const fn has_data_protection(self) -> bool {
+    pub(crate) const fn has_data_protection(self) -> bool {
         self.0 >= Self::DATA_PROTECTION.0
     }
 
     /// Whether the audit entry of an erasure has the time up to which it reaches.
     #[must_use]
-    pub const fn has_erasure_times(self) -> bool {
+    pub(crate) const fn has_erasure_times(self) -> bool {
         self.0 >= 13
     }
 
     /// Whether groups store accepted jumps of the clock, so that the skipped time shortens no retention.
     #[must_use]
-    pub const fn has_clock_jumps(self) -> bool {
+    pub(crate) const fn has_clock_jumps(self) -> bool {
         self.0 >= 13
     }
 
     /// Whether votes say what they are for, so that the grants of a lost region can be presumed.
     #[must_use]
-    pub const fn has_presumed_grants(self) -> bool {
+    pub(crate) const fn has_presumed_grants(self) -> bool {
         self.0 >= 13
     }
 
     /// Whether every node stores the move of a tenant, and refuses callers by it.
     #[must_use]
-    pub const fn has_tenant_moves(self) -> bool {
+    pub(crate) const fn has_tenant_moves(self) -> bool {
         self.0 >= 13
     }
 
     /// Whether a home lease may be shorter than 9 s.
     #[must_use]
-    pub const fn has_short_leases(self) -> bool {
+    pub(crate) const fn has_short_leases(self) -> bool {
         self.0 >= 12
     }
 
     /// Whether the global groups know of restores, so that a restored cluster may have several regions.
     #[must_use]
-    pub const fn has_global_restores(self) -> bool {
+    pub(crate) const fn has_global_restores(self) -> bool {
         self.0 >= 12
     }
 }

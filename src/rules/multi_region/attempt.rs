@@ -57,7 +57,7 @@ impl GrantName {
 
     /// Whether the name is well-formed in a stream: it has a region if and only if the grant is `local`.
     #[must_use]
-    pub fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         (self.fencing.epoch == LOCAL_EPOCH) == self.region.is_some()
     }
 }

@@ -81,7 +81,7 @@ pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, reg
 
 /// Whether the merged record already includes a mutation.
 #[must_use]
-pub fn is_merged(merged: &merge::MergedRecord, change: &KeyChange) -> bool {
+pub(crate) fn is_merged(merged: &merge::MergedRecord, change: &KeyChange) -> bool {
     let mut after = merged.clone();
     let is_kept = change
         .attempts

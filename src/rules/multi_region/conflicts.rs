@@ -107,7 +107,7 @@ impl Conflict {
     /// Whether the subject is a `local` grant without any reported outcome. These are frequent, so they do not keep a
     /// record beyond its retention.
     #[must_use]
-    pub fn is_unreported_local(&self) -> bool {
+    pub(crate) fn is_unreported_local(&self) -> bool {
         match &self.subject {
             Subject::Loser { token, envelopes } => token.region.is_some() && envelopes.is_empty(),
             Subject::NotKept => false,

@@ -14,7 +14,7 @@ use crate::rules::multi_region::state::{Home, MergedStream, UnsettledEpoch};
 
 /// One step of the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ControllerStep {
+pub(crate) enum ControllerStep {
     /// Bring the home under the global group, which does not know it yet.
     Adopt,
     /// Start the next epoch. The open one has no stream, since this region was the only one of its cluster.
@@ -51,7 +51,7 @@ pub enum ControllerStep {
 }
 
 /// What the leader of a region reads about a home.
-pub struct ControllerInput<'a> {
+pub(crate) struct ControllerInput<'a> {
     /// The region.
     pub me: &'a RegionName,
     /// The regions that may act, the preferred one first. Used until the global group has the home.
@@ -72,7 +72,10 @@ pub struct ControllerInput<'a> {
 
 /// The next step, or `None` if there is nothing to do. `shipped` returns the merged state of this region's stream of an
 /// epoch.
-pub fn next(sight: &ControllerInput<'_>, shipped: impl Fn(Epoch) -> Option<MergedStream>) -> Option<ControllerStep> {
+pub(crate) fn next(
+    sight: &ControllerInput<'_>,
+    shipped: impl Fn(Epoch) -> Option<MergedStream>,
+) -> Option<ControllerStep> {
     let ControllerInput { me, order, known, own, regions, now, is_requested, merged_epoch } = *sight;
     let Some(known) = known else {
         return (order.first() == Some(me)).then_some(ControllerStep::Adopt);
@@ -124,7 +127,7 @@ pub fn next(sight: &ControllerInput<'_>, shipped: impl Fn(Epoch) -> Option<Merge
 /// An epoch of this region that has ended and is not sealed, whichever region acts now. An epoch ahead of `known` has not
 /// ended, and one in which this was the only region has no stream to seal: see [`epoch_to_backfill`].
 #[must_use]
-pub fn epoch_to_seal(known: &Home, me: &RegionName, own: &RegionalHomeState) -> Option<Epoch> {
+pub(crate) fn epoch_to_seal(known: &Home, me: &RegionName, own: &RegionalHomeState) -> Option<Epoch> {
     let is_sealed = |epoch: &Epoch| own.streams.get(epoch).is_some_and(|written| written.sealed);
     let mine = known.ended.iter().filter(|ended| ended.region == *me && ended.incarnation == own.incarnation);
     let ended = mine.map(|ended| ended.epoch).find(|epoch| Some(*epoch) > own.single_region_until && !is_sealed(epoch));
@@ -155,14 +158,14 @@ fn let_act(known: &Home, me: &RegionName, regions: &Regions, acts: bool) -> Opti
 /// Whether a region requests a home that another region acts for: it is the preferred one, and every ended epoch is
 /// settled or lost.
 #[must_use]
-pub fn should_request_home(home: &Home, me: &RegionName) -> bool {
+pub(crate) fn should_request_home(home: &Home, me: &RegionName) -> bool {
     home.order.first() == Some(me) && home.acting != *me && may_switch_over(home)
 }
 
 /// Whether a planned takeover puts no key in doubt (R14): every ended epoch is settled or lost, and the current one is
 /// not lost.
 #[must_use]
-pub fn may_switch_over(home: &Home) -> bool {
+pub(crate) fn may_switch_over(home: &Home) -> bool {
     home.lost.is_none() && home.ended.iter().all(|ended| ended.lost.is_some())
 }
 
@@ -173,7 +176,7 @@ pub fn may_switch_over(home: &Home) -> bool {
 /// `None` if the region may not act or acts already, or if failover is manual and the region is not the first in the
 /// order. `usual_ms` is the current length of home leases.
 #[must_use]
-pub fn failover_delay_ms(home: &Home, me: &RegionName, failover: Failover, usual_ms: u32) -> Option<u64> {
+pub(crate) fn failover_delay_ms(home: &Home, me: &RegionName, failover: Failover, usual_ms: u32) -> Option<u64> {
     let place = home.order.iter().position(|region| region == me)?;
     if home.acting == *me && home.lost.is_none() {
         return None;
@@ -189,7 +192,7 @@ pub fn failover_delay_ms(home: &Home, me: &RegionName, failover: Failover, usual
 /// How many milliseconds after the last renewal was received the home lease has expired for certain, on any clock: the
 /// longest lease of the epoch plus drift and margin. Uses `usual_ms` if the epoch has no renewal yet.
 #[must_use]
-pub fn lease_expired_after_ms(home: &Home, usual_ms: u32) -> u64 {
+pub(crate) fn lease_expired_after_ms(home: &Home, usual_ms: u32) -> u64 {
     home_lease::expired_after_ms(if home.renewed_in == Some(home.epoch) { home.lease_ms } else { usual_ms })
 }
 

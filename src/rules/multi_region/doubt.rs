@@ -48,7 +48,7 @@ pub enum Precaution {
 
 /// The grant that puts a key in doubt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GrantInDoubt {
+pub(crate) struct GrantInDoubt {
     /// The key's home.
     pub home: HomeId,
     /// The region that may have made the grant.
@@ -82,7 +82,7 @@ impl<'a> GatheredVotes<'a> {
 
     /// The grant that puts a key in doubt, if there is one. `now` is log time.
     #[must_use]
-    pub fn grant_in_doubt(self, merged: Option<&MergedRecord>, now: LogTime) -> Option<GrantInDoubt> {
+    pub(crate) fn grant_in_doubt(self, merged: Option<&MergedRecord>, now: LogTime) -> Option<GrantInDoubt> {
         if merged.is_some_and(|merged| merged.answer().is_some()) {
             return None;
         }
@@ -149,7 +149,7 @@ impl<'a> GatheredVotes<'a> {
 }
 
 /// The ended epochs of a home that may hide grants, the lost ones too.
-pub fn hiding_epochs(home: &Home) -> impl Iterator<Item = &UnsettledEpoch> {
+pub(crate) fn hiding_epochs(home: &Home) -> impl Iterator<Item = &UnsettledEpoch> {
     home.ended.iter().filter(|ended| !home.is_wholly_global(ended.epoch))
 }
 

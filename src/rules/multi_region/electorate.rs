@@ -39,7 +39,11 @@ impl From<Electorate> for Voting {
 ///
 /// There is none while no majority would remain after the loss of a region: a round trip would then buy nothing.
 #[must_use]
-pub fn next_electorate(current: Option<&Voting>, revision: u32, voters: BTreeSet<RegionName>) -> Option<Electorate> {
+pub(crate) fn next_electorate(
+    current: Option<&Voting>,
+    revision: u32,
+    voters: BTreeSet<RegionName>,
+) -> Option<Electorate> {
     let current = current.map(|voting| &voting.electorate);
     let is_behind = current.is_some_and(|current| revision < current.revision);
     let next = Electorate { revision, voters };

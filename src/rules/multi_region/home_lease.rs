@@ -8,7 +8,7 @@ use crate::base::limits;
 
 /// What the length of a lease follows from.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaseBasis {
+pub(crate) struct LeaseBasis {
     /// The cluster's setting, in milliseconds.
     pub configured_ms: u32,
     /// The round trip to the farthest other region in milliseconds, once it is measured.
@@ -18,14 +18,14 @@ pub struct LeaseBasis {
 impl LeaseBasis {
     /// The length of the next lease, in milliseconds.
     #[must_use]
-    pub fn lease_ms(self) -> u32 {
+    pub(crate) fn lease_ms(self) -> u32 {
         self.configured_ms.max(needed_ms(self.round_trip_ms.unwrap_or_default()).min(limits::LONG_HOME_LEASE_MS))
     }
 
     /// The longest lease that an epoch may have had, in milliseconds. After a longer one a new epoch begins, so that a
     /// failover does not wait for it. A round trip that varies a little begins none.
     #[must_use]
-    pub fn tolerated_ms(self) -> u32 {
+    pub(crate) fn tolerated_ms(self) -> u32 {
         let tolerated_ms = self.round_trip_ms.map_or(u32::MAX, |ms| needed_ms(ms).saturating_mul(3) / 2);
         self.configured_ms.max(tolerated_ms.min(limits::LONG_HOME_LEASE_MS))
     }
@@ -34,13 +34,13 @@ impl LeaseBasis {
 /// The time from one renewal of a lease to the next, in milliseconds. It has only two values, so that regions whose
 /// leases differ still renew at the same moments.
 #[must_use]
-pub fn renewal_interval_ms(lease_ms: u32) -> u64 {
+pub(crate) fn renewal_interval_ms(lease_ms: u32) -> u64 {
     if lease_ms < limits::RARELY_RENEWED_LEASE_MS { limits::HOME_RENEWAL_MS } else { 2 * limits::HOME_RENEWAL_MS }
 }
 
 /// How many milliseconds after a renewal was received its lease has expired for certain, on any clock.
 #[must_use]
-pub fn expired_after_ms(lease_ms: u32) -> u64 {
+pub(crate) fn expired_after_ms(lease_ms: u32) -> u64 {
     let lease_ms = u64::from(lease_ms);
     let margin_ms = (lease_ms / limits::FAILOVER_MARGIN_DIVISOR).min(limits::MAX_FAILOVER_MARGIN_MS);
     lease_ms.saturating_add(lease_ms / limits::CLOCK_DRIFT_DIVISOR).saturating_add(margin_ms)
@@ -49,7 +49,7 @@ pub fn expired_after_ms(lease_ms: u32) -> u64 {
 /// How many milliseconds longer a failover waits while a node of the acting region responds. That region is probably
 /// waiting for an election, and a failover would put its keys in doubt. A long lease has this time in it.
 #[must_use]
-pub fn grace_ms(lease_ms: u32) -> u64 {
+pub(crate) fn grace_ms(lease_ms: u32) -> u64 {
     limits::LONG_HOME_LEASE_MS.saturating_sub(lease_ms).into()
 }
 

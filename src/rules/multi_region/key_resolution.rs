@@ -94,7 +94,7 @@ fn earlier_epochs_of(look: &KeySources<'_>) -> EarlierEpochs {
 /// Whether the region that receives the call may grant a key of a `local` endpoint: no grant in an epoch is known. With
 /// such a grant, the key stays with the acting region of its home.
 #[must_use]
-pub fn has_only_local_grants(own: Option<&Record>, merged: Option<&merge::MergedRecord>) -> bool {
+pub(crate) fn has_only_local_grants(own: Option<&Record>, merged: Option<&merge::MergedRecord>) -> bool {
     let own = own.into_iter().flat_map(|own| &own.attempts).map(|attempt| attempt.token.epoch);
     let merged = merged.into_iter().flat_map(|merged| &merged.attempts).map(|attempt| attempt.token.fencing.epoch);
     own.chain(merged).all(|epoch| epoch == LOCAL_EPOCH)
@@ -104,7 +104,7 @@ pub fn has_only_local_grants(own: Option<&Record>, merged: Option<&merge::Merged
 /// regions have replicated. But an unsettled or lost epoch may have granted the key when its endpoint was not `local`,
 /// so the next grant is flagged.
 #[must_use]
-pub fn resolve_local(look: &KeySources<'_>, me: &RegionName) -> Resolution {
+pub(crate) fn resolve_local(look: &KeySources<'_>, me: &RegionName) -> Resolution {
     let KeySources { own, merged, key_time_ms, .. } = *look;
     if let Some(record) = merged.and_then(|merged| merged_answer(own, merged, me, key_time_ms)) {
         return Resolution::Replay(Box::new(record));
@@ -137,7 +137,11 @@ fn may_have_run_elsewhere(own: Option<&Record>, merged: Option<&merge::MergedRec
 
 /// The record to show for a key that other regions granted as `local` and that has no answer.
 #[must_use]
-pub fn record_of_foreign_grants(own: Option<&Record>, merged: &merge::MergedRecord, me: &RegionName) -> Option<Record> {
+pub(crate) fn record_of_foreign_grants(
+    own: Option<&Record>,
+    merged: &merge::MergedRecord,
+    me: &RegionName,
+) -> Option<Record> {
     let attempts: Vec<Attempt> = foreign_local_grants(own, Some(merged), me).filter_map(as_regional_attempt).collect();
     let record = Record::with_attempts(merged.endpoint()?.clone(), merged.terms()?, attempts);
     let record = Record { story: merged.story.clone(), ..record };
@@ -146,7 +150,7 @@ pub fn record_of_foreign_grants(own: Option<&Record>, merged: &merge::MergedReco
 
 /// The record to list for a key: the regional one, as it would be after an import of everything in the merged one.
 #[must_use]
-pub fn listed_record(
+pub(crate) fn listed_record(
     own: Option<Record>,
     merged: &merge::MergedRecord,
     me: &RegionName,
@@ -177,7 +181,7 @@ pub fn listed_record(
 
 /// Whether an operator has retracted the answer of a regional record in another region (R23).
 #[must_use]
-pub fn is_retracted(own: &Record, merged: &merge::MergedRecord, me: &RegionName) -> bool {
+pub(crate) fn is_retracted(own: &Record, merged: &merge::MergedRecord, me: &RegionName) -> bool {
     own.answer.is_some_and(|answer| merged.retracted.contains(&(GrantName::new(answer.token, me), answer.envelope)))
 }
 
@@ -217,7 +221,7 @@ fn merged_answer(
 
 /// The answer of a merged record, in the form of a regional record.
 #[must_use]
-pub fn answer_record(merged: &merge::MergedRecord, key_time_ms: Option<u64>) -> Option<Record> {
+pub(crate) fn answer_record(merged: &merge::MergedRecord, key_time_ms: Option<u64>) -> Option<Record> {
     let (token, completion) = merged.answer()?;
     as_regional_record(merged, token, completion, key_time_ms)
 }

@@ -85,20 +85,20 @@ impl MergedRecord {
     /// The home of the key, and the epoch of its first grant there. `None` if it has `local` grants only, which bind
     /// it to no home.
     #[must_use]
-    pub fn origin(&self) -> Option<Origin> {
+    pub(crate) fn origin(&self) -> Option<Origin> {
         let first = self.attempts.iter().find(|attempt| attempt.token.region.is_none())?;
         Some(Origin { home: self.home.clone(), key_epoch: first.token.fencing.epoch })
     }
 
     /// Whether the record has grants in epochs of another home than this one (R21).
     #[must_use]
-    pub fn is_of_other_home(&self, home: &HomeId) -> bool {
+    pub(crate) fn is_of_other_home(&self, home: &HomeId) -> bool {
         self.home != *home && self.origin().is_some()
     }
 
     /// Whether a grant of another home than the record's may have been executed (R21).
     #[must_use]
-    pub fn may_have_run_in_other_home(&self) -> bool {
+    pub(crate) fn may_have_run_in_other_home(&self) -> bool {
         let is_foreign = |name: &GrantName| name.region.is_some() && name.fencing.epoch >= Epoch::FIRST;
         self.attempts.iter().any(|attempt| is_foreign(&attempt.token) && attempt.may_have_run())
     }
@@ -212,7 +212,7 @@ impl MergedRecord {
 
     /// When the last request began, if the key is held: an attempt has lapsed under `hold`, and no other is running.
     #[must_use]
-    pub fn held_since(&self) -> Option<LogTime> {
+    pub(crate) fn held_since(&self) -> Option<LogTime> {
         let is_held = self.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed)
             && self.attempts.iter().all(|attempt| !attempt.is_in_progress() && attempt.completions().is_empty())
             && self.terms()?.on_lapse == OnLapse::Hold;
@@ -241,7 +241,7 @@ impl MergedRecord {
 
     /// Whether a region may find the key unfinished: it has no answer, and a lapsed grant or a checkpoint.
     #[must_use]
-    pub fn may_be_unfinished(&self) -> bool {
+    pub(crate) fn may_be_unfinished(&self) -> bool {
         let has_lapsed = || self.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed);
         let has_checkpoint = self.checkpoint_update.as_ref().is_some_and(|update| update.checkpoint.is_some());
         self.answer().is_none() && (has_checkpoint || has_lapsed())
@@ -396,7 +396,7 @@ fn drop_retracted(attempt: &mut ReplicatedAttempt, retracted: &BTreeSet<(GrantNa
 
 /// Joins two states of one grant.
 #[must_use]
-pub fn join_attempts(one: ReplicatedAttempt, other: ReplicatedAttempt) -> ReplicatedAttempt {
+pub(crate) fn join_attempts(one: ReplicatedAttempt, other: ReplicatedAttempt) -> ReplicatedAttempt {
     ReplicatedAttempt {
         token: one.token,
         number: one.number.max(other.number),

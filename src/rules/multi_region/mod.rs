@@ -32,7 +32,7 @@ pub mod controller;
 pub mod doubt;
 pub mod electorate;
 mod failover;
-pub mod home_lease;
+pub(crate) mod home_lease;
 pub mod key_resolution;
 pub mod merge;
 pub mod outbox;
@@ -48,7 +48,7 @@ pub mod state;
 pub mod steps;
 pub mod storage;
 mod stream_merge;
-pub mod verdicts;
+pub(crate) mod verdicts;
 pub mod vote_table;
 
 pub use command::GlobalCommand;

@@ -22,7 +22,7 @@ pub struct Placement {
 impl Placement {
     /// The placement of a key whose home does not depend on votes.
     #[must_use]
-    pub fn fixed(home: HomeId, key: &RecordKey, homing: Homing) -> Self {
+    pub(crate) fn fixed(home: HomeId, key: &RecordKey, homing: Homing) -> Self {
         let key_epoch = Some(Epoch(key.key.mint_epoch()));
         Self { home, past: KeyPast { homing, key_epoch, hidden: EarlierEpochs::Settled, has_lost_vote: false } }
     }
@@ -50,7 +50,7 @@ pub struct KeyPast {
 impl KeyPast {
     /// Whether the key gets its home by registration.
     #[must_use]
-    pub fn is_registered(&self) -> bool {
+    pub(crate) fn is_registered(&self) -> bool {
         self.homing == Homing::Registered
     }
 
@@ -123,7 +123,7 @@ impl PlaceView<'_> {
 /// Such votes never end, and a key can have them for two homes. The regions that act for these would send a call back
 /// and forth for good. So a region that such a vote can send calls to does not send them on for another one.
 #[must_use]
-pub fn may_follow_lost(me: &RegionName, homes: &BTreeMap<HomeId, Home>, home: &HomeId) -> bool {
+pub(crate) fn may_follow_lost(me: &RegionName, homes: &BTreeMap<HomeId, Home>, home: &HomeId) -> bool {
     let has_lost_votes = |home: &Home| home.ended.iter().any(|ended| ended.lost.is_some() && ended.voting.is_some());
     let stays_here = homes.get(home).is_some_and(|home| home.acting == *me);
     stays_here || !homes.values().any(|home| registers_for(me, home) && has_lost_votes(home))

@@ -48,7 +48,7 @@ impl RegionalHomeState {
     }
 
     /// As [`stream`](Self::stream), for changes.
-    pub fn stream_mut(&mut self, epoch: Epoch) -> Option<&mut StreamHead> {
+    pub(crate) fn stream_mut(&mut self, epoch: Epoch) -> Option<&mut StreamHead> {
         if epoch == LOCAL_EPOCH { self.local.as_mut() } else { self.streams.get_mut(&epoch) }
     }
 
@@ -337,7 +337,7 @@ pub fn missing_import(
 /// These are the grants without an outcome whose epoch is settled or retired (`is_over`): the key ended without them,
 /// so they count as released.
 #[must_use]
-pub fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> bool) -> Option<Import> {
+pub(crate) fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> bool) -> Option<Import> {
     let waits = |attempt: &&record::Attempt| match attempt.phase {
         record::Phase::InProgress { .. } | record::Phase::Lapsed => attempt.token.epoch >= Epoch::FIRST,
         record::Phase::Released | record::Phase::Completed { .. } => false,

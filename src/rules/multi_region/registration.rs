@@ -131,7 +131,7 @@ pub fn ended_below(homes: &BTreeMap<HomeId, Home>, home: &HomeId, epoch: Epoch) 
 
 /// Whether a replica with these homes shows an epoch as lost.
 #[must_use]
-pub fn is_lost(homes: &BTreeMap<HomeId, Home>, home: &HomeId, epoch: Epoch) -> bool {
+pub(crate) fn is_lost(homes: &BTreeMap<HomeId, Home>, home: &HomeId, epoch: Epoch) -> bool {
     homes.get(home).and_then(|home| home.owner(epoch)).is_some_and(|owner| owner.lost.is_some())
 }
 
@@ -195,7 +195,7 @@ impl KeyKnowledge<'_> {
     /// Where a home may have granted the key, as far as this region knows. `None` if nothing names the home. A vote may
     /// be of a registration that has failed.
     #[must_use]
-    pub fn origin_in(&self, home: &HomeId) -> Option<Origin> {
+    pub(crate) fn origin_in(&self, home: &HomeId) -> Option<Origin> {
         self.traces().map(|(origin, _)| origin).filter(|origin| origin.home == *home).min()
     }
 

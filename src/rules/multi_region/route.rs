@@ -36,7 +36,7 @@ pub enum Deployment<T> {
 
 impl<T> Deployment<T> {
     /// What the regions share. `None` in a single-region deployment.
-    pub fn shared(&self) -> Option<&T> {
+    pub(crate) fn shared(&self) -> Option<&T> {
         match self {
             Self::Single => None,
             Self::Expanding(shared) | Self::Multi(shared) => Some(shared),
@@ -125,7 +125,7 @@ impl KeyFacts {
 
     /// The same for a key whose response cannot be returned from here.
     #[must_use]
-    pub fn without_response(self) -> Self {
+    pub(crate) fn without_response(self) -> Self {
         Self { is_completed_here: false, is_completed_anywhere: false, ..self }
     }
 }
@@ -220,7 +220,7 @@ pub fn route_reserve(view: &RouteView<'_>, call: &ReserveFacts) -> Route {
 /// Whether a node that does not lead may answer from the regional record. The global group may lack the answer of a
 /// `global` key, and in an epoch that this node has not applied every key may be `global` (R12).
 #[must_use]
-pub fn may_follower_answer(shared: &SharedHome<'_>, open: Option<Epoch>) -> bool {
+pub(crate) fn may_follower_answer(shared: &SharedHome<'_>, open: Option<Epoch>) -> bool {
     let is_current = |home: &Home| home.global_since.is_none() && Some(home.epoch) == open;
     shared.consistency != Consistency::Global && shared.home.is_some_and(is_current)
 }
@@ -259,7 +259,7 @@ pub fn route_served(view: &RouteView<'_>, local: Option<LocalReason>) -> Route {
 /// Why a region grants a new key as `local`, if it does (R17). It cannot hold a key that another region may grant, and
 /// does not learn in time that a later epoch made every key `global`.
 #[must_use]
-pub fn local_reason(shared: &SharedHome<'_>, call: &ReserveFacts) -> Option<LocalReason> {
+pub(crate) fn local_reason(shared: &SharedHome<'_>, call: &ReserveFacts) -> Option<LocalReason> {
     let reason = match shared.consistency {
         Consistency::Local => LocalReason::Endpoint,
         Consistency::Home if call.fails_open && !shared.has_lease_holder => LocalReason::NoLeaseHolder,

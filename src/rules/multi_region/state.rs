@@ -153,7 +153,7 @@ impl Home {
 
     /// The registrations of an epoch that is neither settled nor retired.
     #[must_use]
-    pub fn voting_in(&self, epoch: Epoch) -> Option<&Voting> {
+    pub(crate) fn voting_in(&self, epoch: Epoch) -> Option<&Voting> {
         let ended = || self.ended.iter().find(|ended| ended.epoch == epoch)?.voting.as_ref();
         if epoch == self.epoch { self.voting.as_ref() } else { ended() }
     }
@@ -169,27 +169,27 @@ impl Home {
 
     /// The incarnation of a region.
     #[must_use]
-    pub fn incarnation_of(&self, region: &RegionName) -> u64 {
+    pub(crate) fn incarnation_of(&self, region: &RegionName) -> u64 {
         self.incarnations.get(region).copied().unwrap_or_default()
     }
 
     /// Whether every epoch from `from` up to the current one is settled or retired (R15).
     #[must_use]
-    pub fn is_settled_since(&self, from: Epoch) -> bool {
+    pub(crate) fn is_settled_since(&self, from: Epoch) -> bool {
         self.ended.iter().all(|ended| ended.epoch < from)
     }
 
     /// The first epoch from which on all are settled or retired, the current one excepted. The regional sweep needs it
     /// (R15).
     #[must_use]
-    pub fn settled_since(&self) -> Epoch {
+    pub(crate) fn settled_since(&self) -> Epoch {
         self.ended.last().map_or(Epoch::FIRST, |ended| Epoch(ended.epoch.0.saturating_add(1)))
     }
 
     /// Whether only this region has the complete records of the home: it was the only region up to epoch `alone`, no
     /// other has acted since, and that epoch is not fully replicated.
     #[must_use]
-    pub fn is_backfill_pending(&self, alone: Option<Epoch>) -> bool {
+    pub(crate) fn is_backfill_pending(&self, alone: Option<Epoch>) -> bool {
         let alone = alone.map(|alone| alone.max(self.first_epoch()));
         alone.is_some_and(|alone| self.epoch.0 <= alone.0.saturating_add(1) && !self.is_settled(alone))
     }
@@ -197,7 +197,7 @@ impl Home {
     /// The epoch that a former single-region cluster was in when it got more regions: 1, or that of its last restore.
     /// The latter is known until the lost epoch before it is retired, which waits for its records to be replicated.
     #[must_use]
-    pub fn first_epoch(&self) -> Epoch {
+    pub(crate) fn first_epoch(&self) -> Epoch {
         let is_of_restore = |lost: &EpochLoss| lost.cause == LossCause::Restored { incarnation: 0 };
         let before = self.ended.first().filter(|ended| ended.lost.as_ref().is_some_and(is_of_restore));
         before.map_or(Epoch::FIRST, |before| Epoch(before.epoch.0.saturating_add(1)))
@@ -205,7 +205,7 @@ impl Home {
 
     /// The epoch that the last restore began, its time and its retention in milliseconds, until it hides no key.
     #[must_use]
-    pub fn last_restore(&self) -> Option<(Epoch, LogTime, u64)> {
+    pub(crate) fn last_restore(&self) -> Option<(Epoch, LogTime, u64)> {
         self.ended.iter().rev().find_map(|ended| {
             let lost = ended.lost.as_ref().filter(|lost| matches!(lost.cause, LossCause::Restored { .. }))?;
             Some((Epoch(ended.epoch.0.saturating_add(1)), lost.at, lost.retention_ms?))
@@ -214,7 +214,7 @@ impl Home {
 
     /// Whether every key was `global` for the whole epoch. Such an epoch hides no grant that a caller received (R12).
     #[must_use]
-    pub fn is_wholly_global(&self, epoch: Epoch) -> bool {
+    pub(crate) fn is_wholly_global(&self, epoch: Epoch) -> bool {
         self.global_since.is_some_and(|since| epoch >= since)
     }
 
@@ -254,7 +254,7 @@ impl Home {
     /// not every key of the home is `global`. A disconnected region does not learn that they became `global`, except by
     /// a key epoch that is higher than the epoch it knows.
     #[must_use]
-    pub fn grants_local(&self, region: &RegionName, mint: Epoch) -> bool {
+    pub(crate) fn grants_local(&self, region: &RegionName, mint: Epoch) -> bool {
         let may_act = self.acting == *region || self.order.contains(region);
         may_act && self.global_since.is_none() && mint <= self.epoch
     }
@@ -264,7 +264,7 @@ impl Home {
     /// An epoch hides nothing only if every key was `global` in it. That the requested endpoint was `global` is not
     /// enough: the hidden grant may be of another endpoint that the same requests used then.
     #[must_use]
-    pub fn earlier_epochs(&self, mint: Epoch) -> EarlierEpochs {
+    pub(crate) fn earlier_epochs(&self, mint: Epoch) -> EarlierEpochs {
         let open = || self.ended.iter().filter(|ended| ended.epoch >= mint && !self.is_wholly_global(ended.epoch));
         match (open().next(), open().all(|ended| ended.lost.is_some())) {
             (None, _) => EarlierEpochs::Settled,
@@ -381,7 +381,7 @@ impl HomeConsistency {
     /// Whether an endpoint was `global` for the whole epoch. Levels from before `since` are not stored, and count as
     /// not `global` (R12).
     #[must_use]
-    pub fn is_wholly_global(&self, epoch: Epoch, tenant: &TenantId, endpoint: &EndpointName) -> bool {
+    pub(crate) fn is_wholly_global(&self, epoch: Epoch, tenant: &TenantId, endpoint: &EndpointName) -> bool {
         epoch >= self.since && self.get(tenant, endpoint) == Consistency::Global
     }
 

@@ -10,7 +10,7 @@ use crate::rules::reservation::record::{EventKind, HistoryEvent, Phase, Record, 
 
 /// What speaks against a verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Evidence {
+pub(crate) enum Evidence {
     /// The verdict was "not executed", and one of the grants that it released was completed.
     Executed,
     /// The verdict was "executed", and the region in doubt has returned without a grant that may have run.
@@ -27,7 +27,11 @@ pub enum Evidence {
 /// Returns the token of the first verdict in a regional record that something speaks against, and what that is. `home` is
 /// that of the merged record, and has to be read before it.
 #[must_use]
-pub fn evidence(own: &Record, merged: Option<&MergedRecord>, home: Option<&Home>) -> Option<(FencingToken, Evidence)> {
+pub(crate) fn evidence(
+    own: &Record,
+    merged: Option<&MergedRecord>,
+    home: Option<&Home>,
+) -> Option<(FencingToken, Evidence)> {
     let completions = completions(own, merged);
     let answering =
         own.history.iter().rposition(|event| [EventKind::Resolved, EventKind::Completed].contains(&event.kind));
@@ -55,7 +59,7 @@ pub fn evidence(own: &Record, merged: Option<&MergedRecord>, home: Option<&Home>
 /// Adds a history to the record of an answer from another region, if that answer is a verdict on a key in doubt or has
 /// displaced this region's own: the events of this region, and the answer.
 #[must_use]
-pub fn with_history(mut answered: Record, own: Option<Record>) -> Record {
+pub(crate) fn with_history(mut answered: Record, own: Option<Record>) -> Record {
     let is_displacing = own.as_ref().is_some_and(|own| own.answer.is_some());
     let Some(answer) = answered.answer.filter(|answer| is_displacing || answer.token.is_presumed()) else {
         return answered;

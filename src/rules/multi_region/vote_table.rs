@@ -11,7 +11,7 @@ use crate::rules::multi_region::registration::{Registration, Vote};
 use crate::rules::reservation::presume::Intent;
 
 /// Keys with some of their votes, in ascending order.
-pub type VotePage = Vec<(RecordKey, Vec<Vote>)>;
+pub(crate) type VotePage = Vec<(RecordKey, Vec<Vote>)>;
 
 /// A command of the regional log that belongs to registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl VoteTable {
 
     /// The first `limit` keys after `after` that have a vote for one of these epochs.
     #[must_use]
-    pub fn page(&self, epochs: &[(HomeId, Epoch)], after: Option<&RecordKey>, limit: usize) -> VotePage {
+    pub(crate) fn page(&self, epochs: &[(HomeId, Epoch)], after: Option<&RecordKey>, limit: usize) -> VotePage {
         let is_wanted = |vote: &&Vote| {
             epochs.iter().any(|(home, epoch)| *home == vote.registration.home && *epoch == vote.registration.epoch)
         };

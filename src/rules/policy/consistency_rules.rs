@@ -29,7 +29,7 @@ impl ConsistencyRules {
     /// Extracts the consistencies of policies, without rules that have no effect. Policy sets that mean the same to
     /// regions are therefore mostly equal here.
     #[must_use]
-    pub fn from_policies(policies: &PolicySet) -> Self {
+    pub(crate) fn from_policies(policies: &PolicySet) -> Self {
         let mut kept: Vec<(Target, Consistency)> = Vec::new();
         for rule in policies.rules().into_iter().rev() {
             let consistency = effective_consistency(&rule.policy.complete.contract);

@@ -67,7 +67,7 @@ pub struct Contract {
 impl Contract {
     /// Whether the endpoint is critical, and refuses keys in doubt.
     #[must_use]
-    pub fn is_stopped_by_doubt(&self) -> bool {
+    pub(crate) fn is_stopped_by_doubt(&self) -> bool {
         self.severity == Severity::Critical && self.fail == FailMode::Closed
     }
 
@@ -85,7 +85,7 @@ impl Contract {
     ///
     /// # Errors
     /// All fields whose value is out of bounds or meaningless.
-    pub fn validate(document: &Document) -> Result<Self, Vec<FieldError>> {
+    pub(crate) fn validate(document: &Document) -> Result<Self, Vec<FieldError>> {
         let mut check = Check::default();
         check.text("owner", document.owner.as_deref(), limits::MAX_ACTOR_BYTES);
         check.text("justification", document.justification.as_deref(), limits::MAX_REASON_BYTES);
@@ -149,14 +149,14 @@ impl Contract {
 
     /// The stored statuses, unless they are the default ones. Then those of the caller's profile apply.
     #[must_use]
-    pub fn own_statuses(&self) -> Option<&BTreeSet<u16>> {
+    pub(crate) fn own_statuses(&self) -> Option<&BTreeSet<u16>> {
         let defaults = Document::defaults(self.severity).into_complete().contract.statuses;
         (self.statuses != defaults).then_some(&self.statuses)
     }
 
     /// The terms of a grant under this revision of the policy.
     #[must_use]
-    pub const fn terms(&self, policy_revision: u32) -> GrantTerms {
+    pub(crate) const fn terms(&self, policy_revision: u32) -> GrantTerms {
         GrantTerms {
             policy_revision,
             lease_ms: self.lease_ms,
@@ -343,7 +343,7 @@ fn pointers(written: &[String]) -> Result<Vec<Pointer>, FingerprintError> {
 
 /// Parses `2xx` or `404` into a range of statuses.
 #[must_use]
-pub fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
+pub(crate) fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
     const FINAL: RangeInclusive<u16> = 200..=599;
     if let Some(class) = text.strip_suffix("xx") {
         let first = class.parse::<u16>().ok().filter(|class| (2..=5).contains(class) && text.len() == 3)? * 100;

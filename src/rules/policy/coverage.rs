@@ -11,13 +11,13 @@ use crate::rules::policy::path_policy::NamedEndpoint;
 use crate::rules::policy::set::{PolicySet, Rule};
 
 /// The endpoint of a call that names none.
-pub const DEFAULT_ENDPOINT: &str = "default";
+pub(crate) const DEFAULT_ENDPOINT: &str = "default";
 /// The segments at the start of a path that may be a context path or the prefix of a proxy.
 const MAX_PREFIX_SEGMENTS: usize = 3;
 
 /// The parts of a Reserve on which its coverage depends.
 #[derive(Clone, Copy, Debug, Hash)]
-pub struct CallNames<'a> {
+pub(crate) struct CallNames<'a> {
     tenant: &'a TenantId,
     endpoint: &'a EndpointName,
     path: Option<&'a EndpointName>,
@@ -29,7 +29,7 @@ pub struct CallNames<'a> {
 
 /// Why a policy does not apply to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MissCause {
+pub(crate) enum MissCause {
     /// The policy holds the keys of the call's path, and the endpoint's own policy or stage prevents that.
     Overridden,
     /// The policy names the job, whose endpoint is `default`.
@@ -42,7 +42,7 @@ pub enum MissCause {
 
 /// How the policies cover a call.
 #[derive(Debug)]
-pub struct Coverage<'a> {
+pub(crate) struct Coverage<'a> {
     /// The policies of the endpoint and of the path that protect it.
     pub applied: Vec<Rule<'a>>,
     /// A policy that does not, with the cause.
@@ -53,7 +53,7 @@ pub struct Coverage<'a> {
 
 /// Whether a policy promises that no retry runs after a failure, whatever the program says.
 #[must_use]
-pub fn holds_keys(contract: &Contract) -> bool {
+pub(crate) fn holds_keys(contract: &Contract) -> bool {
     contract.insists_on_hold() && contract.stage > Stage::Observe
 }
 
@@ -82,14 +82,19 @@ pub(crate) fn holding_rule_with_method<'a>(
 impl<'a> CallNames<'a> {
     /// `path` has the method and the path of the request, unless they are the endpoint's name.
     #[must_use]
-    pub fn new(tenant: &'a TenantId, endpoint: &'a EndpointName, path: Option<&'a EndpointName>, key: &'a str) -> Self {
+    pub(crate) fn new(
+        tenant: &'a TenantId,
+        endpoint: &'a EndpointName,
+        path: Option<&'a EndpointName>,
+        key: &'a str,
+    ) -> Self {
         let parts = if endpoint.as_str() == DEFAULT_ENDPOINT { key.split_once(':') } else { None };
         Self { tenant, endpoint, path, job: parts.map(|(job, _)| job), is_observed: key.starts_with(OBSERVED_PREFIX) }
     }
 
     /// `defaults` apply to an endpoint without a policy.
     #[must_use]
-    pub fn coverage(self, policies: &'a PolicySet, defaults: &'a Contract) -> Coverage<'a> {
+    pub(crate) fn coverage(self, policies: &'a PolicySet, defaults: &'a Contract) -> Coverage<'a> {
         let named = NamedEndpoint::new(policies, defaults, self.tenant, self.endpoint);
         let own = policies.find_rule(Some(self.tenant), self.endpoint);
         let of_path = self.path.and_then(|path| named.path_policy(path));

@@ -97,7 +97,7 @@ fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
 
 /// Returns the fields in which `now` guarantees less than `before`, in display order.
 #[must_use]
-pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
+pub(crate) fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
     let fewer = |before: Option<u64>, now: Option<u64>| now.is_some_and(|now| before.is_none_or(|before| now < before));
     let (omitted, omits) = (&before.response_filter, &now.response_filter);
     // Any change weakens either replays or the protection of data, unless nothing is stored anyway.

@@ -19,7 +19,7 @@ use crate::rules::reservation::record::OnLapse;
 /// A policy file: policies by name. A name has 1 to 64 of the characters `A-Z a-z 0-9 _ -`.
 #[derive(Debug, serde::Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct PolicyFile {
+pub(crate) struct PolicyFile {
     /// The policies, by name. Their order has no effect.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, Document>", extend("propertyNames" = {"pattern": "^[A-Za-z0-9_-]{1,64}$"}))]
@@ -204,7 +204,7 @@ pub struct CompletePolicy {
 }
 
 /// The fields of a contract, in display order. `endpoints` and `tenants` are not among them: they select who gets it.
-pub const FIELDS: [&str; 30] = [
+pub(crate) const FIELDS: [&str; 30] = [
     "severity",
     "stage",
     "consistency",
@@ -243,7 +243,7 @@ impl Document {
     /// Severities differ in the possible cost of a double execution (docs/reference/policies.md). All other defaults
     /// are the same.
     #[must_use]
-    pub fn defaults(severity: Severity) -> Self {
+    pub(crate) fn defaults(severity: Severity) -> Self {
         const HOUR_MS: u64 = 3_600_000;
         let (consistency, fail, on_lapse, retention_ms) = match severity {
             Severity::Critical => (Consistency::Home, FailMode::Closed, OnLapse::Hold, 7 * 24 * HOUR_MS),
@@ -282,7 +282,7 @@ impl Document {
     /// The defaults for an endpoint that no policy names. Never `local`: the severity is a setting of each node, and
     /// regions that disagree on it would each grant the endpoint's keys.
     #[must_use]
-    pub fn defaults_without_policy(severity: Severity) -> Self {
+    pub(crate) fn defaults_without_policy(severity: Severity) -> Self {
         let defaults = Self::defaults(severity);
         Self { consistency: defaults.consistency.max(Some(Consistency::Home)), ..defaults }
     }
@@ -305,7 +305,7 @@ impl Document {
 
     /// Validates a document of defaults.
     #[must_use]
-    pub fn into_complete(self) -> CompletePolicy {
+    pub(crate) fn into_complete(self) -> CompletePolicy {
         let contract = Contract::validate(&self).expect("the defaults of every severity are valid, as a test checks");
         CompletePolicy { document: self, contract }
     }
@@ -378,7 +378,7 @@ fn texts(texts: &[&str]) -> Option<Vec<String>> {
 
 /// Formats the value of a field for people.
 #[must_use]
-pub fn value_text(value: &Value) -> String {
+pub(crate) fn value_text(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
         Value::String(text) => text.clone(),

@@ -9,7 +9,7 @@ use crate::rules::policy::document::PolicyFile;
 ///
 /// # Errors
 /// If a text is no policy file.
-pub fn for_tenants<'a>(
+pub(crate) fn for_tenants<'a>(
     texts: impl IntoIterator<Item = &'a str>,
     is_own: impl Fn(&str) -> bool,
 ) -> Result<Table, toml::de::Error> {

@@ -48,7 +48,7 @@ pub struct Date(NaiveDate);
 
 /// Whether an exemption holds at some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Validity {
+pub(crate) enum Validity {
     /// It holds.
     Valid,
     /// Its last day is over.
@@ -59,11 +59,12 @@ pub enum Validity {
 
 impl ChecklistRow {
     /// All rows, in display order.
-    pub const ALL: [Self; 6] = [Self::Key, Self::Retention, Self::Payload, Self::Replay, Self::Conflicts, Self::Owner];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Key, Self::Retention, Self::Payload, Self::Replay, Self::Conflicts, Self::Owner];
 
     /// The name in policy files and reports.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Key => "key",
             Self::Retention => "retention",
@@ -78,7 +79,7 @@ impl ChecklistRow {
 impl Exemption {
     /// Whether it holds at this time.
     #[must_use]
-    pub fn validity(&self, now_unix_ms: u64) -> Validity {
+    pub(crate) fn validity(&self, now_unix_ms: u64) -> Validity {
         let today = Date::of(now_unix_ms);
         match self.until {
             until if until < today => Validity::Ended,
@@ -91,7 +92,7 @@ impl Exemption {
 impl Date {
     /// The day of a moment.
     #[must_use]
-    pub fn of(unix_ms: u64) -> Self {
+    pub(crate) fn of(unix_ms: u64) -> Self {
         let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
         Self(time.map_or(NaiveDate::MAX, |time| time.date_naive()))
     }
@@ -129,7 +130,7 @@ impl fmt::Display for Date {
 ///
 /// # Errors
 /// All exemptions that end more than a year away.
-pub fn check_ends(set: PolicySet, now_unix_ms: u64) -> Result<PolicySet, Vec<PolicyError>> {
+pub(crate) fn check_ends(set: PolicySet, now_unix_ms: u64) -> Result<PolicySet, Vec<PolicyError>> {
     let latest = Date::of(now_unix_ms).latest_end();
     let mut refusals = Vec::new();
     for (name, policy) in set.policies() {

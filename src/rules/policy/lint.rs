@@ -29,7 +29,7 @@ pub enum Level {
 impl Level {
     /// The level's name.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Error => "error",
             Self::Warning => "warning",
@@ -68,7 +68,8 @@ macro_rules! codes {
 
             /// The meaning, in one sentence without a full stop.
             #[must_use]
-            pub const fn meaning(self) -> &'static str {
+            #[cfg(test)]
+            pub(crate) const fn meaning(self) -> &'static str {
                 match self {
                     $(Self::$name => $meaning,)*
                 }
@@ -199,7 +200,7 @@ pub fn lint(set: &PolicySet) -> Vec<Finding> {
 
 /// Returns the findings on what one policy guarantees, without those on the endpoints that it selects.
 #[must_use]
-pub fn lint_contract(name: &PolicyName, policy: &Policy) -> Vec<Finding> {
+pub(crate) fn lint_contract(name: &PolicyName, policy: &Policy) -> Vec<Finding> {
     let mut findings = Vec::new();
     let found = &mut |code, field, text| findings.push(finding(name, policy, code, field, text));
     let contract = &policy.complete.contract;

@@ -13,29 +13,30 @@
 //! revisions are left to others.
 
 pub mod consistency_rules;
-pub mod contract;
-pub mod coverage;
+pub(crate) mod contract;
+pub(crate) mod coverage;
 pub mod diff;
 pub mod document;
 pub(crate) mod endpoint_names;
-pub mod excerpt;
-pub mod exemption;
+pub(crate) mod excerpt;
+pub(crate) mod exemption;
 pub mod lint;
 mod normalization;
 mod overlap;
-pub mod path_policy;
+pub(crate) mod path_policy;
 pub mod pattern;
 #[cfg(test)]
 mod reference_docs;
-pub mod response_filter;
-pub mod salvage;
-pub mod schema;
+pub(crate) mod response_filter;
+pub(crate) mod salvage;
+pub(crate) mod schema;
 pub mod set;
 mod severity;
 mod target_index;
 pub(crate) mod unmatchable;
 
-pub use holdfast_client::http::{FailMode, Stage};
+pub(crate) use holdfast_client::http::{FailMode, Stage};
 
-pub use normalization::normalize_pattern;
-pub use severity::{Callers, Consistency, Severity};
+pub(crate) use normalization::normalize_pattern;
+pub(crate) use severity::Callers;
+pub use severity::{Consistency, Severity};

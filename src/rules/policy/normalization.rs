@@ -27,7 +27,7 @@ pub(super) fn normalize_name(name: &str) -> Cow<'_, str> {
 /// Returns the normalised form of a policy's endpoint: that of a name, with a zero byte for each parameter in the path.
 /// Two spellings of one endpoint have the same form.
 #[must_use]
-pub fn normalize_pattern(text: &str) -> String {
+pub(crate) fn normalize_pattern(text: &str) -> String {
     let plain = normalize_name(text);
     let mut compared = String::with_capacity(plain.len());
     for (at, segment) in plain.split('/').enumerate() {

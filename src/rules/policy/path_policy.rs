@@ -22,7 +22,7 @@ const MAX_PREFIXES: usize = 32;
 pub(crate) const JOB_PATH: &str = "(job)";
 
 /// An endpoint under the name that its caller has given it.
-pub struct NamedEndpoint<'a> {
+pub(crate) struct NamedEndpoint<'a> {
     policies: &'a PolicySet,
     tenant: &'a TenantId,
     name: &'a EndpointName,
@@ -32,7 +32,7 @@ pub struct NamedEndpoint<'a> {
 
 /// Returns the method and path of a request as a name, unless that is the endpoint's own. `target` may have a query.
 #[must_use]
-pub fn path_name(endpoint: &EndpointName, method: &str, target: &str) -> Option<EndpointName> {
+pub(crate) fn path_name(endpoint: &EndpointName, method: &str, target: &str) -> Option<EndpointName> {
     let path = target.split_once('?').map_or(target, |(path, _)| path);
     if !path.starts_with('/') || endpoint.as_str().split_once(' ') == Some((method, path)) {
         return None;
@@ -42,7 +42,7 @@ pub fn path_name(endpoint: &EndpointName, method: &str, target: &str) -> Option<
 
 /// Returns the terms of a name with what the policy of a path adds to them.
 #[must_use]
-pub fn terms_at_path(named: &Contract, of_path: &Contract, revision: u32) -> GrantTerms {
+pub(crate) fn terms_at_path(named: &Contract, of_path: &Contract, revision: u32) -> GrantTerms {
     let on_lapse = if adds_hold(named, of_path) { OnLapse::Hold } else { named.on_lapse };
     GrantTerms { on_lapse, retention_ms: named.retention_ms.max(of_path.retention_ms), ..named.terms(revision) }
 }
@@ -55,14 +55,19 @@ pub(crate) fn adds_hold(named: &Contract, of_path: &Contract) -> bool {
 impl<'a> NamedEndpoint<'a> {
     /// `defaults` apply to a name without a policy.
     #[must_use]
-    pub fn new(policies: &'a PolicySet, defaults: &'a Contract, tenant: &'a TenantId, name: &'a EndpointName) -> Self {
+    pub(crate) fn new(
+        policies: &'a PolicySet,
+        defaults: &'a Contract,
+        tenant: &'a TenantId,
+        name: &'a EndpointName,
+    ) -> Self {
         let rule = policies.find_rule(Some(tenant), name);
         Self { policies, tenant, name, rule, contract: rule.map_or(defaults, |rule| &rule.policy.complete.contract) }
     }
 
     /// Returns the policy of a [`path_name`], if it is more specific than that of the name and protects keys.
     #[must_use]
-    pub fn path_policy(&self, path: &EndpointName) -> Option<Rule<'a>> {
+    pub(crate) fn path_policy(&self, path: &EndpointName) -> Option<Rule<'a>> {
         self.rule_at(path).filter(|rule| self.yields_to(rule))
     }
 
@@ -82,13 +87,13 @@ impl<'a> NamedEndpoint<'a> {
 
     /// Whether the policy of a path holds keys that the name's policy would grant again.
     #[must_use]
-    pub fn adds_hold(&self, rule: &Rule<'_>) -> bool {
+    pub(crate) fn adds_hold(&self, rule: &Rule<'_>) -> bool {
         adds_hold(self.contract, &rule.policy.complete.contract)
     }
 
     /// Returns how the paths begin whose policy adds `hold`, so that middleware fetches no contract for other paths.
     #[must_use]
-    pub fn path_prefixes(&self) -> Vec<String> {
+    pub(crate) fn path_prefixes(&self) -> Vec<String> {
         let mut rules = self.policies.rules();
         rules.retain(|rule| rule.target.tenant.iter().all(|of| of == self.tenant));
         rules.retain(|rule| self.yields_to(rule) && self.adds_hold(rule));
@@ -101,7 +106,7 @@ impl<'a> NamedEndpoint<'a> {
     }
 
     /// Returns the fields in which a path's policy asks for more than is in force, because they follow the name.
-    pub fn unapplied_fields(&self, of_path: &Contract) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn unapplied_fields(&self, of_path: &Contract) -> impl Iterator<Item = &'static str> {
         let named = self.contract;
         let stores_the_same = of_path.response_filter == named.response_filter
             && of_path.statuses == named.statuses

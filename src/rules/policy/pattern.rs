@@ -101,26 +101,26 @@ impl Pattern {
 
     /// Whether it stands for one endpoint and is not a pattern.
     #[must_use]
-    pub fn is_name(&self) -> bool {
+    pub(crate) fn is_name(&self) -> bool {
         !self.specificity.is_pattern
     }
 
     /// Whether it is exactly this endpoint's name, as written.
     #[must_use]
-    pub fn is_exactly(&self, endpoint: &EndpointName) -> bool {
+    pub(crate) fn is_exactly(&self, endpoint: &EndpointName) -> bool {
         self.written == *endpoint && !self.written.as_str().contains('*')
     }
 
     /// Whether the text is compared as written, except for a `*`.
     #[must_use]
-    pub fn is_literal(&self) -> bool {
+    pub(crate) fn is_literal(&self) -> bool {
         *self.normalized == *self.written.as_str()
     }
 
     /// Returns a segment that no request path can have (RFC 3986 section 3.3), if there is one. It was most likely
     /// meant as a placeholder.
     #[must_use]
-    pub fn invalid_segment(&self) -> Option<&str> {
+    pub(crate) fn invalid_segment(&self) -> Option<&str> {
         const IN_NO_PATH: [char; 10] = ['{', '}', '<', '>', '[', ']', '"', '\\', '`', ' '];
         self.normalized.split('/').skip(1).find(|segment| segment.contains(IN_NO_PATH))
     }
@@ -144,7 +144,7 @@ impl Pattern {
     /// either is a name. The result has a name where the text before the `*` of one pattern overlaps the text after the
     /// `*` of the other.
     #[must_use]
-    pub fn overlap(&self, other: &Self) -> Vec<Self> {
+    pub(crate) fn overlap(&self, other: &Self) -> Vec<Self> {
         let ([one, _], [two, _]) = (self.literal_prefixes(), other.literal_prefixes());
         if self.is_name() || other.is_name() || !(one.starts_with(two) || two.starts_with(one)) {
             return Vec::new();
@@ -228,7 +228,7 @@ impl Target {
 
     /// Whether some endpoint of some tenant matches both.
     #[must_use]
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let (one, two) = (&self.pattern, &other.pattern);
         let meet = two.matches(&one.written) || one.matches(&two.written) || !one.overlap(two).is_empty();
         meet && (self.tenant.is_none() || other.tenant.is_none() || self.tenant == other.tenant)
@@ -236,14 +236,14 @@ impl Target {
 
     /// The sort key of targets: the most specific first.
     #[must_use]
-    pub fn rank(&self) -> impl Ord + use<> {
+    pub(crate) fn rank(&self) -> impl Ord + use<> {
         (self.tenant.is_none(), self.pattern.specificity)
     }
 
     /// Returns an endpoint that matches both targets while neither is more specific; `None` if there is no such
     /// endpoint.
     #[must_use]
-    pub fn ambiguous_with(&self, other: &Self) -> Option<EndpointName> {
+    pub(crate) fn ambiguous_with(&self, other: &Self) -> Option<EndpointName> {
         if self.tenant != other.tenant || self.rank() != other.rank() {
             return None;
         }

@@ -15,10 +15,10 @@ use serde_json::value::RawValue;
 
 /// The header of an outcome that says why the store has no response. Released clients know no other reasons than
 /// those of [`Unavailable`].
-pub const WITHHELD: &str = "holdfast-withheld";
+pub(crate) const WITHHELD: &str = "holdfast-withheld";
 
 /// The headers in which middleware stores a cookie, and the digest of the credentials of the caller who may get it.
-pub const COOKIE_HEADERS: [&str; 2] = ["holdfast-cookie", "holdfast-cookie-owner"];
+pub(crate) const COOKIE_HEADERS: [&str; 2] = ["holdfast-cookie", "holdfast-cookie-owner"];
 
 /// Clients store a trailer as a header with this prefix.
 const TRAILER_PREFIX: &str = "holdfast-trailer-";
@@ -42,7 +42,7 @@ const BLANKS: [char; 4] = [' ', '\t', '\n', '\r'];
 
 /// What the store omits of an endpoint's responses. The default omits nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ResponseFilter {
+pub(crate) struct ResponseFilter {
     /// Whether only the status is stored.
     pub outcome_only: bool,
     /// Omitted members of a JSON body.
@@ -54,13 +54,13 @@ pub struct ResponseFilter {
 impl ResponseFilter {
     /// Whether every response is stored as it is.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.may_withhold() && self.headers.is_empty()
     }
 
     /// Whether the outcome may be stored in place of a response.
     #[must_use]
-    pub fn may_withhold(&self) -> bool {
+    pub(crate) fn may_withhold(&self) -> bool {
         self.outcome_only || !self.members.is_empty()
     }
 
@@ -108,7 +108,7 @@ impl ResponseFilter {
 
 /// The envelope that is stored in place of a response with this status. A retry gets `replay-unavailable`.
 #[must_use]
-pub fn outcome(status: u16) -> Envelope {
+pub(crate) fn outcome(status: u16) -> Envelope {
     let outcome = encode_outcome(StatusCode::OK, Unavailable::SizeExceeded, None).header(WITHHELD, "policy");
     Envelope { status, ..outcome }
 }

@@ -14,7 +14,7 @@ const STRICTEST: [(&str, &str); 4] =
 
 /// The readable part of some policies.
 #[derive(Debug)]
-pub struct Salvaged {
+pub(crate) struct Salvaged {
     /// The policies, without their unreadable fields.
     pub set: PolicySet,
     /// Whether every endpoint still has its policy.
@@ -23,7 +23,7 @@ pub struct Salvaged {
 
 /// `None` if a file is not TOML, or the policies contradict each other.
 #[must_use]
-pub fn salvage(sources: &[Source<'_>]) -> Option<Salvaged> {
+pub(crate) fn salvage(sources: &[Source<'_>]) -> Option<Salvaged> {
     let mut written = Table::new();
     for source in sources {
         if let Some(Value::Table(policies)) = source.text.parse::<Table>().ok()?.remove("policy") {

@@ -6,7 +6,7 @@ use crate::rules::policy::document::PolicyFile;
 
 /// The JSON Schema (draft 2020-12) of [`PolicyFile`].
 #[must_use]
-pub fn schema() -> Value {
+pub(crate) fn schema() -> Value {
     let mut schema = schemars::schema_for!(PolicyFile).to_value();
     in_toml(&mut schema);
     schema

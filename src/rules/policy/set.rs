@@ -157,7 +157,7 @@ impl PolicySet {
 
     /// Sets the severity of endpoints that no policy matches.
     #[must_use]
-    pub fn with_default_severity(self, severity: Severity) -> Self {
+    pub(crate) fn with_default_severity(self, severity: Severity) -> Self {
         Self { default_policy: Document::defaults_without_policy(severity).into_complete(), ..self }
     }
 
@@ -177,7 +177,7 @@ impl PolicySet {
     }
 
     /// The files without a policy, by name.
-    pub fn empty_files(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn empty_files(&self) -> impl Iterator<Item = &str> {
         self.files_without_policy.iter().map(String::as_str)
     }
 
@@ -196,7 +196,7 @@ impl PolicySet {
 
     /// Like `find`, with the target that selects the policy.
     #[must_use]
-    pub fn find_rule(&self, tenant: Option<&TenantId>, endpoint: &EndpointName) -> Option<Rule<'_>> {
+    pub(crate) fn find_rule(&self, tenant: Option<&TenantId>, endpoint: &EndpointName) -> Option<Rule<'_>> {
         let target = |place: usize| self.targets.get(place).map(|(target, _)| target);
         let (target, name) = self.targets.get(self.index.find(tenant, endpoint, target)?)?;
         Some(Rule { name, policy: self.policies.get(name)?, target })
@@ -245,7 +245,7 @@ impl PolicySet {
     /// Returns the pairs of targets that are equally specific, with an endpoint that matches both. Each pair occurs
     /// once, the most specific first.
     #[must_use]
-    pub fn ties<'a>(rules: &'a [Rule<'a>]) -> Vec<(&'a Rule<'a>, &'a Rule<'a>, EndpointName)> {
+    pub(crate) fn ties<'a>(rules: &'a [Rule<'a>]) -> Vec<(&'a Rule<'a>, &'a Rule<'a>, EndpointName)> {
         let mut ties = Vec::new();
         for (at, rule) in rules.iter().enumerate() {
             // Targets of the same rank are adjacent, and among them those of one tenant.

@@ -9,11 +9,11 @@ use crate::base::time::LogTime;
 /// The held keys of one group, by the second in which their request began. An outage holds many keys within few
 /// seconds, so this is far smaller than a list of them.
 #[derive(Debug, Default)]
-pub struct HeldKeys(BTreeMap<(TenantId, EndpointName), (u64, BTreeMap<u64, u32>)>);
+pub(crate) struct HeldKeys(BTreeMap<(TenantId, EndpointName), (u64, BTreeMap<u64, u32>)>);
 
 /// A key that has become held, or is no longer.
 #[derive(Clone, Debug)]
-pub struct HeldChange {
+pub(crate) struct HeldChange {
     pub(crate) tenant: TenantId,
     pub(crate) endpoint: EndpointName,
     pub(crate) began_at: LogTime,

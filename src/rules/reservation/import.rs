@@ -140,7 +140,7 @@ fn extended_lease(known: &Phase, phase: &Phase) -> Phase {
 /// Whether a grant's lease was extended in another region. A region that imported the grant has increased the number
 /// itself; then a longer lease shows the extension.
 #[must_use]
-pub const fn is_extended(known: &Attempt, attempt: &Attempt) -> bool {
+pub(crate) const fn is_extended(known: &Attempt, attempt: &Attempt) -> bool {
     match (&known.phase, &attempt.phase) {
         (
             Phase::InProgress { lease_ms: known_ms, lease_revision: known },
@@ -153,7 +153,7 @@ pub const fn is_extended(known: &Attempt, attempt: &Attempt) -> bool {
 /// Whether a grant has reached a later phase than the region knows, or is unknown to it and may have executed.
 /// Completions do not count.
 #[must_use]
-pub const fn has_progressed(known: Option<&Attempt>, attempt: &Attempt) -> bool {
+pub(crate) const fn has_progressed(known: Option<&Attempt>, attempt: &Attempt) -> bool {
     let known = match known {
         Some(known) => Some(&known.phase),
         None => None,

@@ -7,7 +7,7 @@ use crate::rules::reservation::record::{Phase, Record, StoredAnswer};
 use crate::rules::reservation::reply::{KeyDecision, KeyReply};
 
 /// The statement of an invariant that does not hold.
-pub type Invariant = &'static str;
+pub(crate) type Invariant = &'static str;
 
 const fn require(holds: bool, invariant: Invariant) -> Result<(), Invariant> {
     if holds { Ok(()) } else { Err(invariant) }
@@ -17,7 +17,7 @@ const fn require(holds: bool, invariant: Invariant) -> Result<(), Invariant> {
 ///
 /// # Errors
 /// The first invariant that is broken.
-pub fn check_grant(before: Option<&Record>, reply: &KeyReply) -> Result<(), Invariant> {
+pub(crate) fn check_grant(before: Option<&Record>, reply: &KeyReply) -> Result<(), Invariant> {
     let (Some(before), KeyReply::Granted(grant) | KeyReply::Claimed(grant)) = (before, reply) else { return Ok(()) };
     require(
         !before.is_answered() && before.active_grant().is_none(),
@@ -35,7 +35,7 @@ pub fn check_grant(before: Option<&Record>, reply: &KeyReply) -> Result<(), Inva
 ///
 /// # Errors
 /// The first invariant that is broken.
-pub fn check_change(before: Option<&Record>, after: &Record) -> Result<(), Invariant> {
+pub(crate) fn check_change(before: Option<&Record>, after: &Record) -> Result<(), Invariant> {
     // The codec refuses a record that breaks one of these two, so the key could not be read again.
     require(!after.attempts.is_empty(), "a record has an attempt")?;
     require(after.attempts.is_sorted_by(|one, next| one.token < next.token), "attempts ascend by token")?;

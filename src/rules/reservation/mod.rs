@@ -11,19 +11,19 @@
 //! a value. Leases are not counted here: the region counts them and proposes a [`CommandKind::Lapse`].
 
 pub mod command;
-pub mod complete;
+pub(crate) mod complete;
 pub mod correct;
 pub mod decide;
-pub mod held;
+pub(crate) mod held;
 pub mod import;
-pub mod invariants;
+pub(crate) mod invariants;
 pub mod presume;
 pub mod record;
 pub mod reply;
 pub mod saga_stage;
-pub mod settle;
+pub(crate) mod settle;
 pub mod story;
-pub mod summary;
+pub(crate) mod summary;
 pub mod sweep;
 
 pub use command::{CommandKind, KeyCommand, KeyContext};

@@ -56,7 +56,7 @@ pub struct Presume {
 
 /// Whether a grant shows that the hidden grants of `epoch` were taken into account: it is their presumed one, or later.
 #[must_use]
-pub fn accounts_for(grant: FencingToken, epoch: Epoch) -> bool {
+pub(crate) fn accounts_for(grant: FencingToken, epoch: Epoch) -> bool {
     grant.epoch > epoch || grant == FencingToken::presumed(epoch)
 }
 

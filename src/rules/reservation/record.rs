@@ -26,7 +26,7 @@ pub struct GrantTerms {
 impl GrantTerms {
     /// Combines these terms with the earlier ones of a key, so that earlier promises are kept.
     #[must_use]
-    pub fn at_least(self, before: Self) -> Self {
+    pub(crate) fn at_least(self, before: Self) -> Self {
         let on_lapse = match (self.on_lapse, before.on_lapse) {
             (OnLapse::Regrant, OnLapse::Regrant) => OnLapse::Regrant,
             (OnLapse::Hold, _) | (_, OnLapse::Hold) => OnLapse::Hold,
@@ -36,7 +36,7 @@ impl GrantTerms {
 
     /// The terms that keep the promises of both, in either order.
     #[must_use]
-    pub fn strongest(self, other: Self) -> Self {
+    pub(crate) fn strongest(self, other: Self) -> Self {
         Self {
             policy_revision: self.policy_revision.max(other.policy_revision),
             lease_ms: self.lease_ms.max(other.lease_ms),
@@ -110,7 +110,7 @@ impl Checkpoint {
 
     /// The same step with its data in the protected form.
     #[must_use]
-    pub fn with_protected(&self, data: &[u8]) -> Self {
+    pub(crate) fn with_protected(&self, data: &[u8]) -> Self {
         let (name, saga_stage) = (self.name.clone(), self.saga_stage.clone());
         Self { name, data: data.into(), is_protected: true, stored_at: self.stored_at, saga_stage }
     }
@@ -122,7 +122,7 @@ impl Checkpoint {
 
     /// Whether one attempt of a saga has written this checkpoint before `other`.
     #[must_use]
-    pub fn precedes(&self, other: &Self) -> bool {
+    pub(crate) fn precedes(&self, other: &Self) -> bool {
         let stages = self.saga_stage.as_deref().zip(other.saga_stage.as_deref());
         self.name == other.name && stages.is_some_and(|(own, other)| own.precedes(*other))
     }
@@ -263,7 +263,7 @@ pub enum RecordState {
 impl RecordState {
     /// Whether this region knows of no grant that may have executed. Other regions may know of one.
     #[must_use]
-    pub const fn is_free(self) -> bool {
+    pub(crate) const fn is_free(self) -> bool {
         match self {
             Self::Absent | Self::Released => true,
             Self::InProgress | Self::Lapsed | Self::OutcomeUnknown | Self::Completed => false,
@@ -331,7 +331,7 @@ impl Record {
 
     /// The epoch of the first grant that is not `local`.
     #[must_use]
-    pub fn first_epoch(&self) -> Option<Epoch> {
+    pub(crate) fn first_epoch(&self) -> Option<Epoch> {
         self.attempts.iter().map(|attempt| attempt.token.epoch).find(|epoch| *epoch >= Epoch::FIRST)
     }
 
@@ -343,12 +343,12 @@ impl Record {
 
     /// Whether the record has grants in epochs of another home than this one (R21).
     #[must_use]
-    pub fn is_of_other_home(&self, home: &HomeId) -> bool {
+    pub(crate) fn is_of_other_home(&self, home: &HomeId) -> bool {
         self.home.as_ref().is_some_and(|own| own.name != *home) && self.first_epoch().is_some()
     }
 
     /// Stores the home that a command of `epoch` names. A `local` command does not replace another.
-    pub fn set_home(&mut self, home: &HomeId, homing: Homing, epoch: Epoch) {
+    pub(crate) fn set_home(&mut self, home: &HomeId, homing: Homing, epoch: Epoch) {
         if homing != Homing::Implied && (self.home.is_none() || epoch >= Epoch::FIRST) {
             let is_registered = homing == Homing::Registered || self.is_registered();
             self.home = Some(StoredHome { name: home.clone(), is_registered });
@@ -357,7 +357,7 @@ impl Record {
 
     /// Whether the key has an answer, of this region or another.
     #[must_use]
-    pub const fn is_answered(&self) -> bool {
+    pub(crate) const fn is_answered(&self) -> bool {
         self.answer.is_some() || self.answered_elsewhere
     }
 
@@ -368,7 +368,7 @@ impl Record {
     /// A region makes no grant beside a running one, but may import one that another region made. Their leases then
     /// expire one after the other, each counted from when its grant becomes the current one.
     #[must_use]
-    pub fn current_attempt(&self) -> Option<&Attempt> {
+    pub(crate) fn current_attempt(&self) -> Option<&Attempt> {
         let last = |is: fn(&Phase) -> bool| self.attempts.iter().rev().find(|attempt| is(&attempt.phase));
         last(|phase| matches!(phase, Phase::InProgress { .. }))
             .or_else(|| last(|phase| !matches!(phase, Phase::Released)))
@@ -377,7 +377,7 @@ impl Record {
 
     /// Whether only the request of an earlier grant may get the next one: it may have been executed, even in part.
     #[must_use]
-    pub fn is_bound(&self) -> bool {
+    pub(crate) fn is_bound(&self) -> bool {
         self.checkpoint.is_some() || self.current_attempt().is_some_and(|attempt| attempt.phase != Phase::Released)
     }
 
@@ -400,7 +400,7 @@ impl Record {
 
     /// The narrowest scope of a Claim that takes the key. `None` if none does.
     #[must_use]
-    pub fn claim_scope(&self) -> Option<ClaimScope> {
+    pub(crate) fn claim_scope(&self) -> Option<ClaimScope> {
         match self.state() {
             RecordState::OutcomeUnknown => Some(ClaimScope::OutcomeUnknown),
             RecordState::Lapsed => Some(ClaimScope::Lapsed),
@@ -419,13 +419,13 @@ impl Record {
 
     /// Whether an attempt ended without an outcome and no other runs, so that a worker may claim the key.
     #[must_use]
-    pub fn is_unfinished(&self) -> bool {
+    pub(crate) fn is_unfinished(&self) -> bool {
         self.claim_scope().is_some()
     }
 
     /// The grant of the answer, else the current one.
     #[must_use]
-    pub fn deciding_attempt(&self) -> Option<&Attempt> {
+    pub(crate) fn deciding_attempt(&self) -> Option<&Attempt> {
         let answered = self.answer.and_then(|answer| self.attempts.iter().find(|one| one.token == answer.token));
         answered.or_else(|| self.current_attempt())
     }
@@ -464,7 +464,7 @@ impl Record {
 
     /// When the last request began. `None` if only another region knows that.
     #[must_use]
-    pub fn began_at(&self) -> Option<LogTime> {
+    pub(crate) fn began_at(&self) -> Option<LogTime> {
         let is_start = |event: &&HistoryEvent| event.kind == EventKind::Granted;
         let by_history = || self.history.iter().rfind(is_start).or(self.history.first()).map(|event| event.at);
         self.story.as_ref().map(|story| story.began_at).or_else(by_history)
@@ -479,7 +479,7 @@ impl Record {
 
     /// Whether the answer is a failure that the service has stored.
     #[must_use]
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.story.as_deref().is_some_and(Story::is_failure)
     }
 

@@ -76,7 +76,7 @@ impl SagaStage {
     /// Whether one attempt has reached this stage before `other`. The stages of two attempts have no order: a worker
     /// that repairs a saga has to be able to store any checkpoint.
     #[must_use]
-    pub fn precedes(self, other: Self) -> bool {
+    pub(crate) fn precedes(self, other: Self) -> bool {
         self.token == other.token && self.number < other.number
     }
 }

@@ -7,7 +7,7 @@ use crate::rules::reservation::story::is_of_kind;
 
 /// A key without its fingerprint, history and response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeySummary {
+pub(crate) struct KeySummary {
     /// The idempotency key.
     pub key: String,
     /// Its state.
@@ -36,7 +36,7 @@ impl KeySummary {
     /// Summarizes a record. `replicated_at` is the time of the last change that its history may lack, because another
     /// region made it. `None` for a record without a grant, which is never stored.
     #[must_use]
-    pub fn of(key: &str, record: &Record, replicated_at: LogTime) -> Option<Self> {
+    pub(crate) fn of(key: &str, record: &Record, replicated_at: LogTime) -> Option<Self> {
         let attempt = record.deciding_attempt()?;
         Some(Self {
             key: key.to_owned(),
@@ -56,7 +56,7 @@ impl KeySummary {
 
 /// Selects records. All of its conditions have to hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyFilter {
+pub(crate) struct KeyFilter {
     /// The state of the key.
     pub state: Option<RecordState>,
     /// Whether the key has to be [unfinished](Record::is_unfinished).
@@ -76,7 +76,7 @@ pub struct KeyFilter {
 impl KeyFilter {
     /// Whether the record is selected. `replicated_at` is as for [`KeySummary::of`].
     #[must_use]
-    pub fn matches(&self, record: &Record, replicated_at: LogTime) -> bool {
+    pub(crate) fn matches(&self, record: &Record, replicated_at: LogTime) -> bool {
         let began_at = record.began_at().unwrap_or(replicated_at);
         self.state.is_none_or(|state| state == record.state())
             && (!self.unfinished || record.is_unfinished())

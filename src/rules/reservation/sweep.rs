@@ -40,7 +40,7 @@ pub fn sweep(record: &Record, key: KeyFacts, settled_since: Epoch, now: LogTime)
 /// Returns the epoch from which on the key's home is settled. `settled` has the homes with unsettled epochs. An opaque
 /// key whose record does not name its home gets the latest epoch of any home.
 #[must_use]
-pub fn settled_since(settled: &[(HomeId, Epoch)], key: &RecordKey, stored: Option<&StoredHome>) -> Epoch {
+pub(crate) fn settled_since(settled: &[(HomeId, Epoch)], key: &RecordKey, stored: Option<&StoredHome>) -> Epoch {
     let may_be_home = |home: &HomeId| match key.key.kind() {
         KeyKind::Tagged(tagged) => home.as_str() == tagged.home(),
         KeyKind::Opaque => stored.is_none_or(|stored| stored.name == *home),

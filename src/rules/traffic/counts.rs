@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use crate::base::limits;
 
 /// The name under which endpoints, verdicts and client versions beyond a limit are counted.
-pub const OTHER: &str = "(other)";
+pub(crate) const OTHER: &str = "(other)";
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The upper bounds of [`Counts::replay_ages`], exclusive. Its last bucket has none.
-pub const REPLAY_AGE_BOUNDS_MS: [u64; 8] =
+pub(crate) const REPLAY_AGE_BOUNDS_MS: [u64; 8] =
     [MINUTE_MS, 10 * MINUTE_MS, HOUR_MS, 6 * HOUR_MS, DAY_MS, 3 * DAY_MS, 7 * DAY_MS, 30 * DAY_MS];
 
 /// The requests to an endpoint in some period.
@@ -74,7 +74,7 @@ impl Counts {
 
     /// The value of [`Self::replay_ages`] that begins with these numbers. `None` if they are too many.
     #[must_use]
-    pub fn pad_replay_ages(first: &[u64]) -> Option<[u64; 9]> {
+    pub(crate) fn pad_replay_ages(first: &[u64]) -> Option<[u64; 9]> {
         let mut ages = [0; 9];
         ages.get_mut(..first.len())?.copy_from_slice(first);
         Some(ages)

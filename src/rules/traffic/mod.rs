@@ -15,7 +15,10 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-pub use counts::{ClientCounts, Counts, OTHER, REPLAY_AGE_BOUNDS_MS};
-pub use decide::{TrafficRows, TrafficState, TrafficWrite, decide};
+pub use counts::{ClientCounts, Counts};
+pub(crate) use counts::{OTHER, REPLAY_AGE_BOUNDS_MS};
+pub(crate) use decide::{TrafficRows, TrafficWrite};
+pub use decide::{TrafficState, decide};
 pub use report::{Report, Reporter};
-pub use summary::{Day, EndpointId, Gap, TrafficSummary};
+pub use summary::{Day, EndpointId};
+pub(crate) use summary::{Gap, TrafficSummary};

@@ -42,7 +42,7 @@ pub struct Reporter {
 impl Report {
     /// An upper bound of its size in a log entry, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         let names: usize = self.endpoints.values().map(|counts| counts.verdicts.len() + counts.clients.len()).sum();
         512 * (1 + self.endpoints.len()) + 128 * names
     }
@@ -51,14 +51,14 @@ impl Report {
 impl Reporter {
     /// The day from which it may be removed. Until it has finished it may be a gap, which is kept as long as counts.
     #[must_use]
-    pub fn expires_on(&self) -> Day {
+    pub(crate) fn expires_on(&self) -> Day {
         let days = if self.is_finished { limits::FINISHED_REPORTER_DAYS } else { limits::TRAFFIC_DAYS };
         Day(Day::of(self.reported_at.unix_ms()).0.saturating_add(days))
     }
 
     /// The gap that it has left, if it is silent at this time and has not finished.
     #[must_use]
-    pub fn into_gap(self, now_unix_ms: u64) -> Option<Gap> {
+    pub(crate) fn into_gap(self, now_unix_ms: u64) -> Option<Gap> {
         let Self { program, period_ms, is_finished, reported_at, sequence: _ } = self;
         let silent_from = reported_at.plus_ms(u64::from(period_ms) * limits::SILENT_PERIODS);
         let is_gap = !is_finished && now_unix_ms >= silent_from.unix_ms();

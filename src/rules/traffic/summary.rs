@@ -13,7 +13,7 @@ pub struct Day(pub u32);
 
 impl Day {
     /// The length of a day.
-    pub const MS: u64 = 86_400_000;
+    pub(crate) const MS: u64 = 86_400_000;
 
     /// The day of a moment.
     #[must_use]
@@ -23,13 +23,13 @@ impl Day {
 
     /// Its first moment.
     #[must_use]
-    pub const fn start_unix_ms(self) -> u64 {
+    pub(crate) const fn start_unix_ms(self) -> u64 {
         self.0 as u64 * Self::MS
     }
 
     /// The `count` days that end with this one.
     #[must_use]
-    pub const fn last_days(self, count: u32) -> Range<Self> {
+    pub(crate) const fn last_days(self, count: u32) -> Range<Self> {
         let end = self.0.saturating_add(1);
         Self(end.saturating_sub(count))..Self(end)
     }
@@ -46,7 +46,7 @@ pub struct EndpointId {
 
 /// A reporter that became silent without a last report: what it counted after this one is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gap {
+pub(crate) struct Gap {
     /// Its program, such as `holdfast-gateway/0.3.0`.
     pub program: String,
     /// Log time of its latest report.
@@ -57,7 +57,7 @@ pub struct Gap {
 
 /// The sums of some days.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TrafficSummary {
+pub(crate) struct TrafficSummary {
     /// The days that were read.
     pub days: Range<Day>,
     /// On how many of them a report arrived.
@@ -72,7 +72,7 @@ pub struct TrafficSummary {
 
 impl TrafficSummary {
     /// Adds the counts of an endpoint. Those of `None`, and of a new endpoint beyond the limit, go to `other`.
-    pub fn add(&mut self, endpoint: Option<EndpointId>, counts: &Counts) {
+    pub(crate) fn add(&mut self, endpoint: Option<EndpointId>, counts: &Counts) {
         let has_room = self.endpoints.len() < limits::MAX_TRAFFIC_ENDPOINTS as usize;
         let sum = match endpoint.filter(|id| has_room || self.endpoints.contains_key(id)) {
             Some(id) => self.endpoints.entry(id).or_default(),

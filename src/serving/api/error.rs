@@ -26,7 +26,7 @@ use crate::rules::cluster_config::access::AccessRefusal;
 pub(super) use self::reporting::write_metrics;
 
 /// Value of `ErrorInfo.domain`.
-pub const DOMAIN: &str = "holdfast";
+pub(crate) const DOMAIN: &str = "holdfast";
 
 /// Header with the address of the public API of the partition's leader, if that is another node.
 pub(super) const LEADER_HEADER: HeaderName = HeaderName::from_static("holdfast-leader");
@@ -177,7 +177,7 @@ impl Code {
 
 /// Why a call has no outcome.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum ApiError {
+pub(crate) enum ApiError {
     /// The caller is refused.
     #[error(transparent)]
     Access(#[from] AccessRefusal),
@@ -271,7 +271,7 @@ impl From<ChangeError> for ApiError {
 impl ApiError {
     /// The stable code.
     #[must_use]
-    pub fn code(&self) -> Code {
+    pub(crate) fn code(&self) -> Code {
         match self {
             Self::Access(refusal) if refusal.is_forbidden() => Code::Forbidden,
             Self::Access(_) => Code::Unauthenticated,
@@ -295,7 +295,7 @@ impl ApiError {
 
     /// The invalid field, as named in the .proto files.
     #[must_use]
-    pub fn field(&self) -> Option<&'static str> {
+    pub(crate) fn field(&self) -> Option<&'static str> {
         match self {
             Self::Input { field, .. } => Some(field),
             Self::Failure(failed) => failure_field(&failed.failure),
@@ -318,7 +318,7 @@ impl ApiError {
 
     /// When to retry, if a retry can succeed.
     #[must_use]
-    pub fn retry_after(&self) -> Option<Duration> {
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Failure(failed) => failure_retry_after(&failed.failure),
             Self::BodyTimeout | Self::TooManyMessages | Self::ResponseIncomplete => Some(DEFAULT_RETRY_AFTER),
@@ -349,7 +349,7 @@ impl ApiError {
 
     /// Converts the failure into a gRPC status with `ErrorInfo`, and `BadRequest` or `RetryInfo` where they apply.
     #[must_use]
-    pub fn to_status(&self) -> Status {
+    pub(crate) fn to_status(&self) -> Status {
         self.report();
         let facts = self.code().facts();
         let detail = self.detail();
@@ -377,7 +377,7 @@ impl ApiError {
     /// Converts the failure into one of many answers on a stream. Does not count or log it: another node may forward
     /// it.
     #[must_use]
-    pub fn to_failure(&self) -> v1::Failure {
+    pub(crate) fn to_failure(&self) -> v1::Failure {
         let facts = self.code().facts();
         let message = self.detail();
         v1::Failure {
@@ -392,7 +392,7 @@ impl ApiError {
 
     /// Converts the failure into a problem (RFC 9457).
     #[must_use]
-    pub fn to_problem(&self) -> Problem {
+    pub(crate) fn to_problem(&self) -> Problem {
         let facts = self.code().facts();
         Problem {
             r#type: format!("/errors/{}", facts.code),
@@ -441,7 +441,7 @@ impl IntoResponse for ApiError {
 
 /// A failure, as `application/problem+json`.
 #[derive(Clone, Debug, serde::Serialize, utoipa::ToSchema)]
-pub struct Problem {
+pub(crate) struct Problem {
     /// The address of the documentation page of the code on this node.
     #[schema(example = "/errors/key-invalid")]
     pub r#type: String,

@@ -50,12 +50,12 @@ impl Default for NodeHealth {
 
 impl NodeHealth {
     /// Sets what the node does instead of taking calls. `None`: it takes them.
-    pub fn set_busy_with(&self, activity: Option<&'static str>) {
+    pub(crate) fn set_busy_with(&self, activity: Option<&'static str>) {
         *self.busy_with.lock().unwrap_or_else(PoisonError::into_inner) = activity;
     }
 
     /// Adds the groups, once they have started. A stopping node waits until they are dropped, so they are not kept.
-    pub fn set_region(&self, region: &Arc<Region>) {
+    pub(crate) fn set_region(&self, region: &Arc<Region>) {
         // Called once, by the node that reports to this value.
         let _ = self.region.set(Arc::downgrade(region));
     }

@@ -21,7 +21,7 @@ pub(crate) mod decode;
 mod dispatch;
 mod doubt;
 pub(crate) mod encode;
-pub mod error;
+pub(crate) mod error;
 mod forward;
 pub(crate) mod governance;
 pub(crate) mod grpc;
@@ -48,7 +48,7 @@ mod upgrade;
 
 #[doc(hidden)]
 pub use self::http::fuzz::refusals;
-pub use self::peer_service::serve as serve_peers;
+pub(crate) use self::peer_service::serve as serve_peers;
 
 use std::fmt;
 use std::str::FromStr;
@@ -119,7 +119,7 @@ impl fmt::Display for AuthMode {
 
 /// The bound sockets of the API.
 #[derive(Debug)]
-pub struct ApiListeners {
+pub(crate) struct ApiListeners {
     /// The port for clients.
     pub clients: Listener,
     /// Its TLS.
@@ -130,7 +130,7 @@ pub struct ApiListeners {
 
 /// Settings of the API.
 #[derive(Clone, Copy, Debug)]
-pub struct ApiSettings {
+pub(crate) struct ApiSettings {
     /// Bytes of an envelope's body, at most [`limits::MAX_ENVELOPE_BODY_BYTES`].
     pub max_envelope_body_bytes: usize,
     /// Maximum number of open connections. A further one takes the place of an idle one, or is closed at once.

@@ -42,7 +42,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the peers on a bound listener until `shutdown` is true or its sender is gone. Returns when the last
 /// connection is closed and `cluster` is no longer used.
-pub async fn serve(listener: Listener, cluster: Arc<Cluster>, mut shutdown: watch::Receiver<bool>) {
+pub(crate) async fn serve(listener: Listener, cluster: Arc<Cluster>, mut shutdown: watch::Receiver<bool>) {
     let tls = cluster.peers().tls().clone();
     let service = PeerServer::new(PeerService { cluster, shutdown: shutdown.clone() })
         .max_decoding_message_size(limits::MAX_PEER_MESSAGE_BYTES)

@@ -91,7 +91,7 @@ impl fmt::Display for ConsoleMode {
 
 /// Settings of the console.
 #[derive(Clone, Debug)]
-pub struct ConsoleSettings {
+pub(crate) struct ConsoleSettings {
     /// What it permits.
     pub mode: ConsoleMode,
     /// Host names under which browsers reach it, besides addresses and `localhost`.

@@ -16,7 +16,7 @@ const ULID_LENGTH: usize = 26;
 
 /// Returns the endpoint name for a method and a path.
 #[must_use]
-pub fn endpoint_for(method: &str, path: &str) -> String {
+pub(crate) fn endpoint_for(method: &str, path: &str) -> String {
     let segments: Vec<&str> = path.split('/').map(|segment| if is_id(segment) { ID } else { segment }).collect();
     endpoint_name(method, &segments.join("/"))
 }

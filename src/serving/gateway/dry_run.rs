@@ -13,7 +13,7 @@ use crate::base::ids::TenantId;
 
 /// Valid settings.
 #[derive(Debug, PartialEq)]
-pub struct ValidatedSettings {
+pub(crate) struct ValidatedSettings {
     /// The settings, with the values from the command line.
     pub settings: Settings,
     /// The names of the routes, with their upstreams.
@@ -24,7 +24,7 @@ pub struct ValidatedSettings {
 ///
 /// # Errors
 /// All mistakes, each with its line or its route.
-pub fn check_file(path: &Path, overrides: &Overrides) -> Result<ValidatedSettings, Vec<String>> {
+pub(crate) fn check_file(path: &Path, overrides: &Overrides) -> Result<ValidatedSettings, Vec<String>> {
     let text = reload::read_text(path).map_err(|InvalidSettings(why)| vec![why])?;
     let name = path.display();
     let parsed = lenient_toml::parse::<Settings>(&text);
@@ -49,7 +49,7 @@ pub fn check_file(path: &Path, overrides: &Overrides) -> Result<ValidatedSetting
 ///
 /// # Errors
 /// All mistakes.
-pub fn check_settings(settings: Settings, overrides: &Overrides) -> Result<ValidatedSettings, Vec<String>> {
+pub(crate) fn check_settings(settings: Settings, overrides: &Overrides) -> Result<ValidatedSettings, Vec<String>> {
     let (settings, now) = (overrides.apply(settings), monotonic());
     let mut wrong = validation::find_mistakes(&settings);
     wrong.extend(TenantId::parse(&settings.tenant).err().map(|error| InvalidSettings(format!("tenant: {error}"))));

@@ -21,7 +21,7 @@ mod credentials;
 mod deadline;
 mod default_endpoint;
 mod disposition_header;
-pub mod dry_run;
+pub(crate) mod dry_run;
 mod effective_rules;
 mod execution_headers;
 mod first_request;
@@ -76,9 +76,8 @@ use crate::base::tls::{PortTls, TlsMode};
 use crate::rules::policy::endpoint_names::without_user_data;
 use crate::serving::server::{self, ConnectionLimits};
 
-pub use self::default_endpoint::endpoint_for;
-pub use self::header_filter::Forwarded;
-pub use self::warnings::warnings;
+pub(crate) use self::default_endpoint::endpoint_for;
+pub(crate) use self::warnings::warnings;
 
 /// Maximum number of connections to the admin listener.
 const MAX_ADMIN_CONNECTIONS: usize = 64;
@@ -91,7 +90,7 @@ const REPORT_LOG_WINDOW: Duration = Duration::from_secs(600);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
-pub enum GatewayError {
+pub(crate) enum GatewayError {
     /// The settings are invalid.
     #[error(transparent)]
     Settings(#[from] InvalidSettings),
@@ -110,7 +109,7 @@ pub enum GatewayError {
 
 /// The configuration that a gateway starts with.
 #[derive(Clone, Debug)]
-pub struct GatewayConfig {
+pub(crate) struct GatewayConfig {
     /// The settings.
     pub settings: Settings,
     /// The settings file and its text. The gateway reloads it when it changes.
@@ -121,7 +120,7 @@ pub struct GatewayConfig {
 
 /// Values from the command line, which take precedence over the settings.
 #[derive(Clone, Debug, Default)]
-pub struct Overrides {
+pub(crate) struct Overrides {
     /// Address for clients.
     pub listen: Option<SocketAddr>,
     /// Address of the admin listener.
@@ -147,7 +146,7 @@ impl Overrides {
 }
 
 /// A running gateway.
-pub struct Gateway {
+pub(crate) struct Gateway {
     address: SocketAddr,
     scheme: &'static str,
     admin_address: SocketAddr,
@@ -160,7 +159,7 @@ pub struct Gateway {
 impl GatewayConfig {
     /// Creates a configuration with a single route, which forwards all requests to these addresses.
     #[must_use]
-    pub fn catch_all(upstream: Vec<String>) -> Self {
+    pub(crate) fn catch_all(upstream: Vec<String>) -> Self {
         Self { settings: Settings::catch_all(upstream), file: None, overrides: Overrides::default() }
     }
 
@@ -168,23 +167,19 @@ impl GatewayConfig {
     ///
     /// # Errors
     /// If the file cannot be read, or a setting is invalid.
-    pub fn from_file(path: PathBuf) -> Result<Self, InvalidSettings> {
+    pub(crate) fn from_file(path: PathBuf) -> Result<Self, InvalidSettings> {
         let (text, settings) = reload::read_settings(&path)?;
         Ok(Self { settings, file: Some((path, text)), overrides: Overrides::default() })
     }
 }
 
 impl Gateway {
-    /// Starts a gateway. The store may be unavailable at that time.
+    /// Starts a gateway, on the socket of a process manager if there is one: connections wait there during a restart. The
+    /// store may be unavailable at that time.
     ///
     /// # Errors
     /// If a setting is invalid, or an address is in use.
-    pub async fn start(start: GatewayConfig) -> Result<Self, GatewayError> {
-        Self::start_on(start, None).await
-    }
-
-    /// Like [`Self::start`], on the socket of a process manager if there is one. Connections wait there during a restart.
-    pub(crate) async fn start_on(
+    pub(crate) async fn start(
         start: GatewayConfig,
         inherited: Option<std::net::TcpListener>,
     ) -> Result<Self, GatewayError> {
@@ -260,31 +255,31 @@ impl Gateway {
 
     /// Returns the address for clients.
     #[must_use]
-    pub fn local_addr(&self) -> SocketAddr {
+    pub(crate) fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
     /// Returns `https` if clients can use TLS, else `http`.
     #[must_use]
-    pub fn scheme(&self) -> &'static str {
+    pub(crate) fn scheme(&self) -> &'static str {
         self.scheme
     }
 
     /// Returns the address of the admin listener.
     #[must_use]
-    pub fn admin_addr(&self) -> SocketAddr {
+    pub(crate) fn admin_addr(&self) -> SocketAddr {
         self.admin_address
     }
 
     /// Returns the configured nodes of the store.
     #[must_use]
-    pub fn nodes(&self) -> Vec<String> {
+    pub(crate) fn nodes(&self) -> Vec<String> {
         self.shared.config.snapshot().settings.nodes.clone()
     }
 
     /// Returns the names of the routes, with their upstreams.
     #[must_use]
-    pub fn routes(&self) -> Vec<(String, Vec<String>)> {
+    pub(crate) fn routes(&self) -> Vec<(String, Vec<String>)> {
         self.shared.config.snapshot().table.upstreams()
     }
 
@@ -296,14 +291,14 @@ impl Gateway {
 
     /// Says what happens to a retry after the upstream has failed, for the start's banner.
     #[must_use]
-    pub fn after_failure(&self) -> String {
+    pub(crate) fn after_failure(&self) -> String {
         after_failure::describe(&self.shared.config.snapshot())
     }
 
     /// Shuts down gracefully: stops accepting requests and waits for those in flight (up to `drain`), then for
     /// executions whose callers have gone (up to `settle`, plus 2 s to extend the leases of those that are aborted, and
     /// to send the last traffic report), then closes WebSockets.
-    pub async fn shutdown(mut self) {
+    pub(crate) async fn shutdown(mut self) {
         if let Some(running) = &self.shared.running {
             // New connections wait from the last accept until the next process starts. Without this step, one slow payment
             // would delay them all by its remaining time.

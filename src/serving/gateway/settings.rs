@@ -421,14 +421,14 @@ impl Settings {
 
     /// Returns settings with a single route, which forwards all requests to these addresses.
     #[must_use]
-    pub fn catch_all(upstream: Vec<String>) -> Self {
+    pub(crate) fn catch_all(upstream: Vec<String>) -> Self {
         let route = RouteSettings { endpoint_by_path: true, ..RouteSettings::new("/{*path}", upstream) };
         Self { route: vec![route], ..Self::default() }
     }
 
     /// Returns the names of changed settings that require a restart.
     #[must_use]
-    pub fn changes_that_need_restart(&self, new: &Self) -> Vec<&'static str> {
+    pub(crate) fn changes_that_need_restart(&self, new: &Self) -> Vec<&'static str> {
         let differ = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
@@ -463,7 +463,7 @@ impl Settings {
 impl RouteSettings {
     /// Creates a route with the defaults of a file that has only these two settings.
     #[must_use]
-    pub fn new(path: &str, upstream: Vec<String>) -> Self {
+    pub(crate) fn new(path: &str, upstream: Vec<String>) -> Self {
         let written = json!({ "path": path, "upstream": upstream });
         serde_json::from_value(written).expect("a route needs no other settings, as a test checks")
     }

@@ -23,7 +23,7 @@ pub(super) const SAFE_ORDER: &str = "docs/guides/keys.md#change-the-identity-of-
 
 /// Returns the warnings, each with its route and with what to do.
 #[must_use]
-pub fn warnings(settings: &Settings) -> Vec<String> {
+pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
     let mut found = Vec::new();
     for (index, route) in settings.route.iter().enumerate() {
         let name = format!("route {} ({})", index + 1, route.path);

@@ -26,7 +26,7 @@ pub(crate) use self::client::provider_error;
 pub(crate) use self::code_flow::LoginRequest;
 pub(crate) use self::issuer::Issuer;
 pub(crate) use self::jwt::{VerifiedJwt, is_jwt};
-pub use self::settings::IssuerSettings;
+pub(crate) use self::settings::IssuerSettings;
 use crate::base::ids::Digest;
 use crate::base::limits;
 use crate::rules::cluster_config::access::JwtRefusal;

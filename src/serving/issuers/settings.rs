@@ -62,7 +62,7 @@ impl IssuerSettings {
 
     /// What is probably a mistake. It stops no node, because Holdfast 0.3.0 accepts it. Blocks.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let Self { name, entry, .. } = self;
         let texts = [
             ("url", &entry.url),

@@ -44,7 +44,7 @@ const FRAME_BYTES: u32 = 64 * 1024;
 
 /// Limits of one kind of connections.
 #[derive(Clone, Copy, Debug)]
-pub struct ConnectionLimits {
+pub(crate) struct ConnectionLimits {
     /// Maximum number of open connections, including those in their TLS handshake.
     pub connections: usize,
     /// Maximum number of concurrent streams on one connection.
@@ -66,7 +66,7 @@ pub struct ConnectionLimits {
 impl ConnectionLimits {
     /// Limits for connections of clients, of which at most `connections` may be open.
     #[must_use]
-    pub const fn for_clients(connections: usize) -> Self {
+    pub(crate) const fn for_clients(connections: usize) -> Self {
         Self {
             connections,
             streams: limits::MAX_STREAMS_PER_CONNECTION,
@@ -116,7 +116,7 @@ struct Port {
 /// Accepts connections until the shutdown begins. Returns those that are still open; each of them shuts down
 /// gracefully. `service` creates the service of a connection after its handshake. A service may upgrade an HTTP/1.1
 /// connection, and owns it from then on. The files of `tls` are reloaded meanwhile.
-pub async fn accept<S, B>(
+pub(crate) async fn accept<S, B>(
     listener: impl Into<Listener>,
     tls: PortTls,
     service: impl Fn(&Remote) -> S,
@@ -217,7 +217,7 @@ where
 }
 
 /// Waits until the connections have ended. Closes those that are open after `timeout`.
-pub async fn drain(connections: &mut JoinSet<()>, timeout: Duration) {
+pub(crate) async fn drain(connections: &mut JoinSet<()>, timeout: Duration) {
     let all_ended = async {
         while let Some(ended) = connections.join_next().await {
             report_panic(ended);

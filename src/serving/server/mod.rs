@@ -11,5 +11,5 @@ mod socket;
 mod stalled_streams;
 
 pub(crate) use self::connection::{Callers, accept_from};
-pub use self::connection::{ConnectionLimits, accept, drain};
-pub use crate::base::tls::Remote;
+pub(crate) use self::connection::{ConnectionLimits, accept, drain};
+pub(crate) use crate::base::tls::Remote;

@@ -18,7 +18,7 @@ const PARTIAL: &str = "holdfast.partial-";
 
 /// A folder that this process has locked. Dropping it removes an unfinished backup.
 #[derive(Debug)]
-pub struct BackupFolder {
+pub(crate) struct BackupFolder {
     path: PathBuf,
     lock: File,
     partial: PathBuf,
@@ -29,7 +29,7 @@ impl BackupFolder {
     ///
     /// # Errors
     /// If the disk fails, or another backup is being written there.
-    pub fn lock(path: &Path) -> io::Result<Self> {
+    pub(crate) fn lock(path: &Path) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         let lock = File::open(path)?;
         match lock.try_lock() {
@@ -44,7 +44,7 @@ impl BackupFolder {
 
     /// The path of the unfinished backup.
     #[must_use]
-    pub fn partial(&self) -> &Path {
+    pub(crate) fn partial(&self) -> &Path {
         &self.partial
     }
 
@@ -52,7 +52,7 @@ impl BackupFolder {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn create(&self) -> io::Result<File> {
+    pub(crate) fn create(&self) -> io::Result<File> {
         for name in names_in(&self.path)?.iter().filter(|name| name.starts_with(PARTIAL)) {
             fs::remove_file(self.path.join(name))?;
         }
@@ -64,7 +64,7 @@ impl BackupFolder {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn finish(self, created_unix_ms: u64, keep: usize) -> io::Result<(PathBuf, usize)> {
+    pub(crate) fn finish(self, created_unix_ms: u64, keep: usize) -> io::Result<(PathBuf, usize)> {
         let created = i64::try_from(created_unix_ms).ok().and_then(DateTime::from_timestamp_millis);
         let name = created.unwrap_or_default().format(NAME).to_string();
         fs::rename(self.partial(), self.path.join(&name))?;

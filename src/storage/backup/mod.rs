@@ -11,7 +11,7 @@
 //! keeps the same files in object storage. Deliberately absent: how the files of a running node are copied (`store`), and
 //! how a region restarts from them (`node::restore`).
 
-pub mod bucket;
+pub(crate) mod bucket;
 mod folder;
 mod origin;
 mod partial;
@@ -28,11 +28,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tar::{EntryType, Header};
 
+pub(crate) use self::folder::BackupFolder;
+pub use self::folder::backups_in;
 pub(crate) use self::folder::unrelated_to;
-pub use self::folder::{BackupFolder, backups_in};
 pub(crate) use self::origin::BackupOrigin;
+pub use self::reader::check;
 pub(crate) use self::reader::discard;
-pub use self::reader::{check, manifest_of, unpack};
+pub(crate) use self::reader::{manifest_of, unpack};
 pub use self::writer::ArchiveWriter;
 use crate::rules::cluster_config::erasures::ErasureList;
 
@@ -95,7 +97,7 @@ pub struct BackupProtection {
 impl BackupProtection {
     /// What the files may have that an operator does not expect there.
     #[must_use]
-    pub fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let left = match (self.unfinished_erasures > 0, self.unfinished_encryption) {
             (false, false) => return None,
             (true, false) => "the bytes of erased responses",

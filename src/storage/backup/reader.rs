@@ -33,7 +33,7 @@ pub fn check(archive: impl Read) -> Result<Manifest, BackupError> {
 ///
 /// # Errors
 /// If a byte of the backup is wrong or missing, the directory has files, or the disk fails.
-pub fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupError> {
+pub(crate) fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupError> {
     let failed = |source| BackupError::File { path: directory.to_owned(), source };
     fs::create_dir_all(directory).map_err(failed)?;
     for entry in fs::read_dir(directory).map_err(failed)? {
@@ -88,7 +88,7 @@ pub(crate) fn discard(directory: &Path) -> std::io::Result<()> {
 
 /// The manifest of a backup, if it can be read and has its checksum. The other files are skipped, and may be damaged.
 #[must_use]
-pub fn manifest_of(backup: &Path) -> Option<Manifest> {
+pub(crate) fn manifest_of(backup: &Path) -> Option<Manifest> {
     stored_manifest_of(backup).map(|stored| stored.content)
 }
 

@@ -69,7 +69,7 @@ impl ArchiveWriter {
     }
 
     /// Makes it a partial archive, which lacks the tables with these ids.
-    pub fn omit(&mut self, known_tables: Vec<String>) {
+    pub(crate) fn omit(&mut self, known_tables: Vec<String>) {
         self.filter = Some(TableFilter { known: known_tables.into_iter().collect(), tables: BTreeMap::new() });
     }
 

@@ -170,7 +170,7 @@ impl LogOperation {
     /// Whether the operation needs a log entry of its own: it reads more than records, and only what is written
     /// already.
     #[must_use]
-    pub fn needs_own_entry(&self) -> bool {
+    pub(crate) fn needs_own_entry(&self) -> bool {
         match self {
             Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) | Self::Traffic(_) | Self::Rewrite(_) => true,
             Self::Registration(command) => matches!(**command, RegistrationCommand::Discard { .. }),
@@ -191,7 +191,7 @@ impl LogOperation {
 
     /// Approximate size of the operation in a log entry, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Key(operation) => operation.envelope.len() + checkpoint_bytes(&operation.command.kind) + 256,
             Self::Sweep { .. }
@@ -257,7 +257,7 @@ pub fn decode(bytes: Bytes) -> Result<Batch, CodecError> {
 
 /// Encodes one operation.
 #[must_use]
-pub fn operation_to(operation: &LogOperation) -> pb::Operation {
+pub(crate) fn operation_to(operation: &LogOperation) -> pb::Operation {
     use pb::operation::Kind as To;
     pb::Operation {
         kind: Some(match operation {
@@ -324,7 +324,7 @@ fn settled_from(settled: pb::SettledHome) -> Result<(HomeId, Epoch), CodecError>
 ///
 /// # Errors
 /// If it is damaged or of a newer version.
-pub fn operation_from(operation: pb::Operation) -> Result<LogOperation, CodecError> {
+pub(crate) fn operation_from(operation: pb::Operation) -> Result<LogOperation, CodecError> {
     operation_with(operation, &mut NameCache::default())
 }
 

@@ -64,9 +64,9 @@ pub const LOG_FAMILY: &str = "log";
 /// Key of the data directory's identity, in the default family.
 pub const IDENTITY: &[u8] = b"identity";
 /// Key of the mark that a clean shutdown leaves, in the default family.
-pub const CLEAN_SHUTDOWN: &[u8] = b"whole";
+pub(crate) const CLEAN_SHUTDOWN: &[u8] = b"whole";
 /// Key of the last scrub, in the default family.
-pub const SCRUB: &[u8] = b"scrub";
+pub(crate) const SCRUB: &[u8] = b"scrub";
 const GENERATION: &[u8] = b"generation";
 /// Key of a group's state, in its family.
 pub const STATE: &[u8] = &[0x00];
@@ -75,13 +75,13 @@ pub const FAILOVER: &[u8] = &[0x84];
 /// Key of the limits for home leases and replication lag, in the same family.
 pub const BOUNDS: &[u8] = &[0x85];
 /// Key of the active version, in the same family.
-pub const VERSION: &[u8] = &[0x86];
+pub(crate) const VERSION: &[u8] = &[0x86];
 /// Key of the switches to registration, in the same family.
 pub const REGISTRATION: &[u8] = &[0x87];
 /// Key of what is known of lost keys, in the same family.
-pub const LOSSES: &[u8] = &[0x88];
+pub(crate) const LOSSES: &[u8] = &[0x88];
 /// Key of the keyring, in the same family.
-pub const KEYRING: &[u8] = &[0x7d];
+pub(crate) const KEYRING: &[u8] = &[0x7d];
 
 const RECORD: u8 = 0x10;
 const ENVELOPE: u8 = 0x20;
@@ -273,7 +273,7 @@ pub fn audit(sequence: u64) -> Vec<u8> {
 
 /// Key of a cleanup.
 #[must_use]
-pub fn cleanup(id: u64) -> Vec<u8> {
+pub(crate) fn cleanup(id: u64) -> Vec<u8> {
     [&[CLEANUP][..], &id.to_be_bytes()].concat()
 }
 
@@ -285,19 +285,19 @@ pub fn credential(name: &CredentialName) -> Vec<u8> {
 
 /// Key of a policy revision.
 #[must_use]
-pub fn revision(number: u32) -> Vec<u8> {
+pub(crate) fn revision(number: u32) -> Vec<u8> {
     [&[REVISION][..], &number.to_be_bytes()].concat()
 }
 
 /// Key of a selection.
 #[must_use]
-pub fn selection(number: u32) -> Vec<u8> {
+pub(crate) fn selection(number: u32) -> Vec<u8> {
     [&[SELECTION][..], &number.to_be_bytes()].concat()
 }
 
 /// Key of a tenant.
 #[must_use]
-pub fn tenant(name: &TenantId) -> Vec<u8> {
+pub(crate) fn tenant(name: &TenantId) -> Vec<u8> {
     [&[TENANT][..], name.as_str().as_bytes()].concat()
 }
 
@@ -315,7 +315,7 @@ pub fn outbox(home: &HomeId, epoch: Epoch, position: u64) -> Vec<u8> {
 
 /// The range of a stream's mutations from a position on.
 #[must_use]
-pub fn outbox_from(home: &HomeId, epoch: Epoch, position: u64) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn outbox_from(home: &HomeId, epoch: Epoch, position: u64) -> (Vec<u8>, Vec<u8>) {
     let mut end = outbox(home, epoch, u64::MAX);
     end.push(0);
     (outbox(home, epoch, position), end)
@@ -339,7 +339,7 @@ fn split_name<T>(bytes: &[u8], parse: impl FnOnce(&str) -> Result<T, IdError>) -
 
 /// The range of all records after a key's.
 #[must_use]
-pub fn records_after(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn records_after(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
     let mut next = record(key);
     next.push(0);
     (next, vec![RECORD + 1])
@@ -347,7 +347,7 @@ pub fn records_after(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
 
 /// The rows that are ordered by tenant and key, and have no other part in their key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyedRows {
+pub(crate) enum KeyedRows {
     /// Regional records.
     Records,
     /// Merged records, in a global group.
@@ -375,40 +375,40 @@ impl KeyedRows {
     }
 
     /// Appends the key of such a row to `bytes`.
-    pub fn append_key(self, key: &RecordKey, bytes: &mut Vec<u8>) {
+    pub(crate) fn append_key(self, key: &RecordKey, bytes: &mut Vec<u8>) {
         bytes.push(self.tag());
         push_name(key, bytes);
     }
 
     /// The range of a tenant's rows whose idempotency key sorts after `after`. Every key sorts after the empty one.
     #[must_use]
-    pub fn of_tenant(self, tenant: &TenantId, after: &str) -> (Vec<u8>, Vec<u8>) {
+    pub(crate) fn of_tenant(self, tenant: &TenantId, after: &str) -> (Vec<u8>, Vec<u8>) {
         let (tag, tenant) = ([self.tag()], tenant.as_str().as_bytes());
         ([&tag[..], tenant, &[0], after.as_bytes(), &[0]].concat(), [&tag[..], tenant, &[1]].concat())
     }
 
     /// The range of a tenant's rows whose idempotency key begins with `prefix`.
     #[must_use]
-    pub fn with_prefix(self, tenant: &TenantId, prefix: &str) -> (Vec<u8>, Vec<u8>) {
+    pub(crate) fn with_prefix(self, tenant: &TenantId, prefix: &str) -> (Vec<u8>, Vec<u8>) {
         prefix_range(self.tag(), tenant, prefix)
     }
 
     /// The range of the rows of all tenants.
     #[must_use]
-    pub fn all(self) -> (Vec<u8>, Vec<u8>) {
+    pub(crate) fn all(self) -> (Vec<u8>, Vec<u8>) {
         (vec![self.tag()], vec![self.tag() + 1])
     }
 
     /// The name in the key of such a row.
     #[must_use]
-    pub fn parse(self, bytes: &[u8]) -> Option<RecordKey> {
+    pub(crate) fn parse(self, bytes: &[u8]) -> Option<RecordKey> {
         parse_named(bytes.strip_prefix(&[self.tag()])?)
     }
 }
 
 /// The range of the cluster configuration. The rows that concern regions come last.
 #[must_use]
-pub fn config_range() -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn config_range() -> (Vec<u8>, Vec<u8>) {
     (KEYRING.to_vec(), vec![LAST_CONTROL + 1])
 }
 
@@ -460,7 +460,7 @@ pub fn all(kind: RowKind) -> (Vec<u8>, Vec<u8>) {
 
 /// The range of the envelopes of one key.
 #[must_use]
-pub fn envelopes_of(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn envelopes_of(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
     let mut end = envelope(key, &Digest([0xff; 32]));
     end.push(0);
     (envelope(key, &Digest([0; 32])), end)
@@ -468,7 +468,7 @@ pub fn envelopes_of(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
 
 /// The range of the envelopes of a tenant's keys that begin with `prefix`.
 #[must_use]
-pub fn envelopes_with_prefix(tenant: &TenantId, prefix: &str) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn envelopes_with_prefix(tenant: &TenantId, prefix: &str) -> (Vec<u8>, Vec<u8>) {
     prefix_range(ENVELOPE, tenant, prefix)
 }
 
@@ -480,7 +480,7 @@ fn prefix_range(tag: u8, tenant: &TenantId, prefix: &str) -> (Vec<u8>, Vec<u8>) 
 
 /// The name and the digest in the key of an envelope.
 #[must_use]
-pub fn parse_envelope(bytes: &[u8]) -> Option<(RecordKey, Digest)> {
+pub(crate) fn parse_envelope(bytes: &[u8]) -> Option<(RecordKey, Digest)> {
     let (name, digest) = bytes.strip_prefix(&[ENVELOPE])?.split_last_chunk()?;
     Some((parse_named(name.strip_suffix(&[0])?)?, Digest(*digest)))
 }

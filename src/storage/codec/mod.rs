@@ -96,7 +96,7 @@ pub fn encode_message(message: &impl Message) -> Vec<u8> {
 }
 
 /// Appends the format byte and the message to `bytes`.
-pub fn encode_message_to(message: &impl Message, bytes: &mut Vec<u8>) {
+pub(crate) fn encode_message_to(message: &impl Message, bytes: &mut Vec<u8>) {
     bytes.push(FORMAT);
     message.encode_raw(bytes);
 }

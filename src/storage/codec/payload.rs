@@ -46,20 +46,20 @@ pub struct Replacement {
 impl KeyRewrite {
     /// Approximate size in a log entry, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         self.replacements.iter().map(|one| one.protected.len() + 128).sum()
     }
 }
 
 /// Whether a stored envelope is protected.
 #[must_use]
-pub fn is_protected(envelope: &[u8]) -> bool {
+pub(crate) fn is_protected(envelope: &[u8]) -> bool {
     envelope.first() == Some(&PROTECTED)
 }
 
 /// Whether a stored envelope is erased.
 #[must_use]
-pub fn is_erased(envelope: &Bytes) -> bool {
+pub(crate) fn is_erased(envelope: &Bytes) -> bool {
     decode(envelope).is_ok_and(|protected| protected.data_key_id == 0)
 }
 
@@ -90,7 +90,7 @@ pub fn to_shipped(key: &RecordKey, digest: &Digest, stored: Bytes) -> Bytes {
 
 /// The label of a protected envelope that was sent, or the digest of a plain one, with the bytes to store.
 #[must_use]
-pub fn from_shipped(shipped: &[u8]) -> (Digest, &[u8]) {
+pub(crate) fn from_shipped(shipped: &[u8]) -> (Digest, &[u8]) {
     match shipped.split_last_chunk().filter(|_| is_protected(shipped)) {
         Some((stored, label)) => (Digest(*label), stored),
         None => (Digest::of(shipped), shipped),
@@ -99,7 +99,7 @@ pub fn from_shipped(shipped: &[u8]) -> (Digest, &[u8]) {
 
 /// SHA-256 of the key of an envelope's row.
 #[must_use]
-pub fn shipping_label(key: &RecordKey, digest: &Digest) -> Digest {
+pub(crate) fn shipping_label(key: &RecordKey, digest: &Digest) -> Digest {
     Digest::of(&keys::envelope(key, digest))
 }
 

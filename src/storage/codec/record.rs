@@ -17,7 +17,7 @@ use crate::rules::reservation::saga_stage::SagaStage;
 use crate::storage::codec::story::{retractions_from, story_from};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
-pub use encode::encode_to;
+pub(crate) use encode::encode_to;
 
 const WHAT: &str = "a record";
 

@@ -119,7 +119,7 @@ pub fn mint(key: &ClusterKey, claims: &Claims) -> String {
 /// Whether a token claims to be of a `local` grant, which only its region knows. Does not check the MAC: [`verify`]
 /// does.
 #[must_use]
-pub fn is_local(text: &str) -> bool {
+pub(crate) fn is_local(text: &str) -> bool {
     text.starts_with("0.")
 }
 

@@ -12,7 +12,7 @@ const COUNTS: &str = "the traffic of an endpoint";
 
 /// Converts a report into its message.
 #[must_use]
-pub fn report_to(report: &Report) -> pb::TrafficReport {
+pub(crate) fn report_to(report: &Report) -> pb::TrafficReport {
     let endpoint_to = |(id, counts): (&Option<EndpointId>, &Counts)| pb::ReportedEndpoint {
         tenant: id.as_ref().and_then(|id| id.tenant.as_ref()).map(ToString::to_string).unwrap_or_default(),
         endpoint: id.as_ref().map(|id| id.endpoint.to_string()).unwrap_or_default(),
@@ -32,7 +32,7 @@ pub fn report_to(report: &Report) -> pb::TrafficReport {
 ///
 /// # Errors
 /// If it is damaged.
-pub fn report_from(message: pb::TrafficReport) -> Result<Report, CodecError> {
+pub(crate) fn report_from(message: pb::TrafficReport) -> Result<Report, CodecError> {
     let pb::TrafficReport { reporter, program, sequence, period_ms, last, endpoints } = message;
     let reporter = required(ReporterId::parse(&reporter).ok(), REPORT, "reporter")?;
     let endpoints = endpoints.into_iter().map(endpoint_from).collect::<Result<_, _>>()?;

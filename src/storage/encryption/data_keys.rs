@@ -10,7 +10,7 @@ use crate::rules::cluster_config::protection::{DataKey, Keyring, KeyringChange, 
 use crate::storage::codec::CodecError;
 
 /// 32 random bytes.
-pub type Secret = [u8; 32];
+pub(crate) type Secret = [u8; 32];
 
 const SIGNING: &[u8] = b"signing secret";
 
@@ -63,7 +63,7 @@ pub struct KeyMaker<'a> {
 impl KeyMaker<'_> {
     /// Keys for the registered tenants that have none. `None` if all have one, or nothing can be wrapped.
     #[must_use]
-    pub fn missing_keys(self) -> Option<KeyringChange> {
+    pub(crate) fn missing_keys(self) -> Option<KeyringChange> {
         let keyring = self.config.protection.keyring.as_ref()?;
         let current = keyring.keys.values().filter(|key| key.retired_by.is_none());
         let served: BTreeSet<_> = current.filter_map(|key| key.tenant.as_ref()).collect();

@@ -15,7 +15,7 @@ mod root_keys;
 mod tests;
 mod vault;
 
-pub use self::data_keys::{KeyMaker, Secret};
+pub use self::data_keys::KeyMaker;
 pub use self::root_keys::RootKeys;
 pub use self::vault::{StoredPayload, Vault};
 use crate::rules::cluster_config::protection::RootKeyId;

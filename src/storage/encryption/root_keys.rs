@@ -31,7 +31,7 @@ impl RootKeys {
 
     /// Whether the node has a key, or the operator has declared it lost.
     #[must_use]
-    pub fn knows(&self, id: RootKeyId) -> bool {
+    pub(crate) fn knows(&self, id: RootKeyId) -> bool {
         self.is_lost(id) || self.secrets.iter().any(|secret| id_of(secret) == id)
     }
 

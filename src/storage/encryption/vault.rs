@@ -87,7 +87,7 @@ impl Vault {
     ///
     /// # Errors
     /// [`VaultError::Locked`] if it has not. It can store no response then.
-    pub fn require_root_key(&self) -> Result<(), VaultError> {
+    pub(crate) fn require_root_key(&self) -> Result<(), VaultError> {
         if let Some(Err(locked @ VaultError::Locked(_))) = &self.keys { Err(locked.clone()) } else { Ok(()) }
     }
 
@@ -116,7 +116,7 @@ impl Vault {
     ///
     /// # Errors
     /// If encryption is on, and the keys cannot be unwrapped.
-    pub fn store_checkpoint(&self, key: &RecordKey, plain: &Checkpoint) -> Result<Checkpoint, VaultError> {
+    pub(crate) fn store_checkpoint(&self, key: &RecordKey, plain: &Checkpoint) -> Result<Checkpoint, VaultError> {
         let encrypted = self.encrypt(key, Slot::Checkpoint, 0, &plain.data)?;
         Ok(encrypted.map_or_else(|| plain.clone(), |data| plain.with_protected(&data)))
     }
@@ -160,7 +160,7 @@ impl Vault {
     ///
     /// # Errors
     /// If the bytes are damaged, or this node cannot decrypt them now.
-    pub fn read_checkpoint(&self, key: &RecordKey, checkpoint: &mut Checkpoint) -> Result<bool, VaultError> {
+    pub(crate) fn read_checkpoint(&self, key: &RecordKey, checkpoint: &mut Checkpoint) -> Result<bool, VaultError> {
         let (_, plain) = self.read(key, &StoredPayload::checkpoint(checkpoint))?;
         let plain = plain.filter(|_| !self.is_erased(key, checkpoint.stored_at));
         (checkpoint.data, checkpoint.is_protected) = (plain.as_deref().unwrap_or_default().into(), false);
@@ -196,7 +196,7 @@ impl Vault {
 
     /// Whether a running erasure covers what was stored for a key at the time `since`.
     #[must_use]
-    pub fn is_erased(&self, key: &RecordKey, since: LogTime) -> bool {
+    pub(crate) fn is_erased(&self, key: &RecordKey, since: LogTime) -> bool {
         let covers = |keys| self.erasures.get(&keys).is_some_and(|until| since <= *until);
         !self.erasures.is_empty() && KeySelection::including(key).any(covers)
     }

@@ -9,7 +9,7 @@ use crate::base::ids::{EndpointName, TenantId};
 use crate::storage::codec::keys;
 
 /// A row as stored: key and value.
-pub type StoredRow = (Bytes, Bytes);
+pub(crate) type StoredRow = (Bytes, Bytes);
 
 impl GroupStore {
     /// The rows of the cluster configuration: first the general ones, then those of the regions with the failover mode
@@ -17,7 +17,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn config_rows(&self) -> Result<(Vec<StoredRow>, Vec<StoredRow>), StoreError> {
+    pub(crate) fn config_rows(&self) -> Result<(Vec<StoredRow>, Vec<StoredRow>), StoreError> {
         let rows = |range| self.rows(range, usize::MAX, |key, value| Ok((Bytes::copy_from_slice(key), value)));
         let (first, end) = keys::config_range();
         let (regions, _) = keys::all(keys::RowKind::Regions);
@@ -28,7 +28,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn has_row(&self, key: &[u8]) -> Result<bool, StoreError> {
+    pub(crate) fn has_row(&self, key: &[u8]) -> Result<bool, StoreError> {
         Ok(self.read_row(key, |_| ())?.is_some())
     }
 
@@ -46,7 +46,7 @@ impl GroupStore {
 
 impl GroupBatch {
     /// Writes rows of the cluster configuration and of traffic. All other rows are skipped.
-    pub fn put_config_rows(&mut self, rows: &[StoredRow]) {
+    pub(crate) fn put_config_rows(&mut self, rows: &[StoredRow]) {
         let ranges = [keys::config_range(), keys::traffic::all()];
         let is_inherited = |(key, _): &&StoredRow| ranges.iter().any(|(first, end)| *key >= *first && *key < *end);
         for (key, value) in rows.iter().filter(is_inherited) {

@@ -64,7 +64,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn read_erasures(&self, list: &mut ErasureList) -> Result<(), StoreError> {
+    pub(crate) fn read_erasures(&self, list: &mut ErasureList) -> Result<(), StoreError> {
         self.rows((keys::audit(0), keys::audit(u64::MAX)), usize::MAX, |_, row| {
             list.add_audited(codec::decode_audit(row)?).map_err(StoreError::Damaged)
         })?;
@@ -87,7 +87,7 @@ impl GroupStore {
 
 impl GroupBatch {
     /// Writes the rows that a decision changed. `state` is the new cluster configuration: what it lacks is removed.
-    pub fn put_config(&mut self, state: &ClusterConfig, writes: &[ConfigWrite]) {
+    pub(crate) fn put_config(&mut self, state: &ClusterConfig, writes: &[ConfigWrite]) {
         for write in writes {
             let (key, value) = match write {
                 ConfigWrite::Revision(number) | ConfigWrite::RevisionRemoved(number) => {

@@ -14,7 +14,7 @@ use crate::storage::codec::ended::EndedRow;
 use crate::storage::codec::{self, keys};
 
 /// A row of the expiry index, as it was when it was scanned.
-pub struct DueRecord {
+pub(crate) struct DueRecord {
     /// The expiry.
     pub at: LogTime,
     /// The key.
@@ -28,7 +28,12 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn due_records(&self, from: LogTime, until: LogTime, limit: usize) -> Result<Vec<DueRecord>, StoreError> {
+    pub(crate) fn due_records(
+        &self,
+        from: LogTime,
+        until: LogTime,
+        limit: usize,
+    ) -> Result<Vec<DueRecord>, StoreError> {
         if until <= from {
             return Ok(Vec::new());
         }
@@ -57,7 +62,7 @@ impl DueRecord {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn regional(&self, store: &GroupStore) -> Result<Option<(Record, RecordSize)>, StoreError> {
+    pub(crate) fn regional(&self, store: &GroupStore) -> Result<Option<(Record, RecordSize)>, StoreError> {
         self.bytes(store)?.map(|bytes| decode_sized(&self.key, &bytes)).transpose()
     }
 
@@ -65,7 +70,7 @@ impl DueRecord {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn merged(&self, store: &GroupStore) -> Result<Option<MergedRecord>, StoreError> {
+    pub(crate) fn merged(&self, store: &GroupStore) -> Result<Option<MergedRecord>, StoreError> {
         Ok(self.bytes(store)?.map(codec::multi_region::decode_record).transpose()?)
     }
 
@@ -79,7 +84,7 @@ impl DueRecord {
 
 impl GroupBatch {
     /// Like [`Self::remove_record`], for a record that has not changed since its scan.
-    pub fn remove_due(&mut self, due: &DueRecord, record: &Record) {
+    pub(crate) fn remove_due(&mut self, due: &DueRecord, record: &Record) {
         self.remove_record(&due.key, record);
         self.records.set_scanned_row(&due.key, &due.row);
     }

@@ -30,7 +30,7 @@ pub(super) struct ExpiryHints(OnceLock<(KeyedHasher, Box<[AtomicU64]>)>);
 impl GroupStore {
     /// Makes the next reads of these keys cheap, if they ended at about the same time, as those do that a scan of another
     /// group, node or cluster has returned. Gives up soon if they did not. Blocks on the disk.
-    pub fn locate(&self, keys: &[RecordKey]) {
+    pub(crate) fn locate(&self, keys: &[RecordKey]) {
         let _left_to_the_next_reads = self.read_neighbours(keys);
     }
 

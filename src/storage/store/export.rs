@@ -58,7 +58,7 @@ struct ExportRequest {
 }
 
 /// The files of an export. They are deleted when this is dropped.
-pub struct Export {
+pub(crate) struct Export {
     directory: PathBuf,
     files: Vec<SnapshotFile>,
 }
@@ -87,7 +87,7 @@ impl GroupStore {
     }
 
     /// Waits for a permit to write an export, since each one reads a whole group. `None` if the node is stopping.
-    pub async fn wait_export_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn wait_export_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.inner.wait_export_permit().await
     }
 }
@@ -95,7 +95,7 @@ impl GroupStore {
 impl PinnedState {
     /// The group's state at the pinned time.
     #[must_use]
-    pub fn state(&self) -> &pb::GroupState {
+    pub(crate) fn state(&self) -> &pb::GroupState {
         &self.state
     }
 
@@ -103,7 +103,7 @@ impl PinnedState {
     ///
     /// # Errors
     /// If the disk fails or is full, or stored data is damaged.
-    pub fn export(self, abandoned: Arc<AtomicBool>) -> Result<Export, StoreError> {
+    pub(crate) fn export(self, abandoned: Arc<AtomicBool>) -> Result<Export, StoreError> {
         // Exports wait on the disk for their receiver. Together they must leave room for logs and compactions.
         if !self.store.inner.snapshots.transfers()?.is_empty() {
             let sizes = self.store.sizes()?;
@@ -125,13 +125,13 @@ impl PinnedState {
 impl Export {
     /// The files, in order.
     #[must_use]
-    pub fn files(&self) -> &[SnapshotFile] {
+    pub(crate) fn files(&self) -> &[SnapshotFile] {
         &self.files
     }
 
     /// The path of the n-th file.
     #[must_use]
-    pub fn path(&self, number: usize) -> PathBuf {
+    pub(crate) fn path(&self, number: usize) -> PathBuf {
         snapshot_dirs::file_path(&self.directory, number)
     }
 }

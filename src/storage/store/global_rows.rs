@@ -38,7 +38,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn global_for_sweep(&self, keys: &[RecordKey]) -> Result<GlobalRows, StoreError> {
+    pub(crate) fn global_for_sweep(&self, keys: &[RecordKey]) -> Result<GlobalRows, StoreError> {
         let Some(first) = keys.first() else { return Ok(self.global()) };
         let Some(from) = self.pointer(first)? else { return Ok(self.global()) };
         let page = self.due_records(from, LogTime::from_unix_ms(u64::MAX), limits::MAX_RECORDS_PER_SWEEP as usize)?;
@@ -91,7 +91,7 @@ impl GlobalRows {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn homes(&self) -> Result<Vec<(HomeId, Home)>, StoreError> {
+    pub(crate) fn homes(&self) -> Result<Vec<(HomeId, Home)>, StoreError> {
         self.store.rows(global::all(global::GlobalRowKind::Homes), usize::MAX, |key, value| {
             Ok((require_parsed(global::parse_home(key), "a home")?, codec::decode_home(value)?))
         })
@@ -101,7 +101,7 @@ impl GlobalRows {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn streams(&self) -> Result<Vec<(StreamId, MergedStream)>, StoreError> {
+    pub(crate) fn streams(&self) -> Result<Vec<(StreamId, MergedStream)>, StoreError> {
         self.store.rows(global::all(global::GlobalRowKind::Streams), usize::MAX, |key, value| {
             Ok((require_parsed(global::parse_stream(key), "a stream")?, codec::decode_stream(value)?))
         })
@@ -111,7 +111,7 @@ impl GlobalRows {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn open_tasks(
+    pub(crate) fn open_tasks(
         &self,
         after: Option<(LogTime, TaskId)>,
         limit: usize,
@@ -127,7 +127,7 @@ impl GlobalRows {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn ledger(&self, from: u64, limit: usize) -> Result<Vec<LedgerEntry>, StoreError> {
+    pub(crate) fn ledger(&self, from: u64, limit: usize) -> Result<Vec<LedgerEntry>, StoreError> {
         self.store.rows(global::entries_from(from), limit, |_, value| Ok(codec::decode_entry(value)?))
     }
 
@@ -135,7 +135,7 @@ impl GlobalRows {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn has_envelope(&self, key: &RecordKey, digest: &Digest) -> Result<bool, StoreError> {
+    pub(crate) fn has_envelope(&self, key: &RecordKey, digest: &Digest) -> Result<bool, StoreError> {
         Ok(self.store.stored_envelope(key, digest)?.is_some())
     }
 
@@ -145,7 +145,7 @@ impl GlobalRows {
 }
 
 /// A mutation in a region's outbox: its position, the stream's chain hash before it, and its bytes.
-pub type OutboxRow = (u64, Digest, Bytes);
+pub(crate) type OutboxRow = (u64, Digest, Bytes);
 
 impl GroupStore {
     /// Mutations in the outbox of a stream, starting at the position `from`, at most `limit`.

@@ -28,7 +28,7 @@ pub struct GroupStore {
 
 /// Sizes of one group's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GroupSizes {
+pub(crate) struct GroupSizes {
     /// Estimated number of keys: of records, envelopes and indexes.
     pub keys: u64,
     /// Estimated bytes of live data in tables.
@@ -173,12 +173,12 @@ impl GroupBatch {
     }
 
     /// Writes an envelope that is not stored yet, and so leaves nothing to scrub.
-    pub fn put_new_envelope(&mut self, key: &RecordKey, digest: &Digest, envelope: &[u8]) {
+    pub(crate) fn put_new_envelope(&mut self, key: &RecordKey, digest: &Digest, envelope: &[u8]) {
         self.records.put_envelope(key, digest, envelope, true);
     }
 
     /// Removes a record, its envelopes and its index rows.
-    pub fn remove_record(&mut self, key: &RecordKey, record: &Record) {
+    pub(crate) fn remove_record(&mut self, key: &RecordKey, record: &Record) {
         self.needs_scrub = true;
         self.records.remove(key, record.expires_at(), record.envelopes());
         self.index_unfinished(key, record.is_unfinished(), false);
@@ -190,7 +190,7 @@ impl GroupBatch {
     }
 
     /// Writes an endpoint's horizon, in milliseconds since the Unix epoch.
-    pub fn put_horizon(&mut self, tenant: &TenantId, endpoint: &EndpointName, horizon_ms: u64) {
+    pub(crate) fn put_horizon(&mut self, tenant: &TenantId, endpoint: &EndpointName, horizon_ms: u64) {
         self.put(keys::horizon(tenant, endpoint), horizon_ms.to_be_bytes());
     }
 
@@ -206,7 +206,7 @@ impl GroupBatch {
     }
 
     /// Adds an entry to the audit log, and removes the one that exceeds the limit.
-    pub fn put_audit(&mut self, entry: &AuditEntry) {
+    pub(crate) fn put_audit(&mut self, entry: &AuditEntry) {
         self.put(keys::audit(entry.sequence), codec::cluster_config::encode_audit(entry));
         if let Some(past) = entry.sequence.checked_sub(limits::MAX_AUDIT_ENTRIES).filter(|past| *past > 0) {
             self.delete(keys::audit(past));
@@ -214,17 +214,17 @@ impl GroupBatch {
     }
 
     /// Adds a mutation to the outbox.
-    pub fn put_outbox(&mut self, key: impl AsRef<[u8]>, mutation: impl AsRef<[u8]>) {
+    pub(crate) fn put_outbox(&mut self, key: impl AsRef<[u8]>, mutation: impl AsRef<[u8]>) {
         self.put(key, mutation);
     }
 
     /// Removes a mutation that is replicated to all regions.
-    pub fn remove_outbox(&mut self, key: impl AsRef<[u8]>) {
+    pub(crate) fn remove_outbox(&mut self, key: impl AsRef<[u8]>) {
         self.delete(key);
     }
 
     /// Writes the group's state. `encode` appends its bytes.
-    pub fn put_state(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn put_state(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         self.write(|bytes| bytes.extend_from_slice(keys::STATE), encode);
     }
 
@@ -248,13 +248,13 @@ impl GroupStore {
 
     /// The number of partitions of the cluster.
     #[must_use]
-    pub fn partition_count(&self) -> PartitionCount {
+    pub(crate) fn partition_count(&self) -> PartitionCount {
         self.inner.partitions
     }
 
     /// Whether the database contained everything that was ever applied when it was opened.
     #[must_use]
-    pub fn was_clean(&self) -> bool {
+    pub(crate) fn was_clean(&self) -> bool {
         self.inner.was_clean
     }
 
@@ -274,7 +274,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn sized_record(&self, key: &RecordKey) -> Result<Option<(Record, RecordSize)>, StoreError> {
+    pub(crate) fn sized_record(&self, key: &RecordKey) -> Result<Option<(Record, RecordSize)>, StoreError> {
         self.read_record(key, |bytes| decode_sized(key, bytes))?.transpose()
     }
 
@@ -282,7 +282,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn usages(&self) -> Result<PartitionUsage, StoreError> {
+    pub(crate) fn usages(&self) -> Result<PartitionUsage, StoreError> {
         let mut usages = PartitionUsage::default();
         self.rows(keys::all(keys::RowKind::Usages), usize::MAX, |key, value| {
             let (tenant, endpoint) = require_parsed(keys::parse_usage(key), "a usage")?;
@@ -296,7 +296,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn count_usages(&self) -> Result<PartitionUsage, StoreError> {
+    pub(crate) fn count_usages(&self) -> Result<PartitionUsage, StoreError> {
         let mut usages = PartitionUsage::default();
         self.for_each_record(|key, value| {
             let (record, size) = decode_sized(&key, &value)?;
@@ -341,7 +341,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn keys_in_progress(&self) -> Result<Vec<RecordKey>, StoreError> {
+    pub(crate) fn keys_in_progress(&self) -> Result<Vec<RecordKey>, StoreError> {
         self.rows(keys::all_in_progress(), usize::MAX, |key, _| {
             require_parsed(keys::parse_in_progress(key), "an index")
         })
@@ -351,7 +351,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the column family is missing.
-    pub fn sizes(&self) -> Result<GroupSizes, StoreError> {
+    pub(crate) fn sizes(&self) -> Result<GroupSizes, StoreError> {
         let state = self.family()?;
         let of = |name| self.inner.db.property_int_value_cf(&state, name).map(Option::unwrap_or_default);
         let recent = self.current.recent();
@@ -364,14 +364,6 @@ impl GroupStore {
             blob_bytes: of("rocksdb.total-blob-file-size")?,
             memory_bytes: of("rocksdb.cur-size-all-mem-tables")?.saturating_add(recent_bytes),
         })
-    }
-
-    /// The group's equal share of the free disk space beyond `reserved_bytes`. Negative if less than that is free.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn free_share_bytes(&self, reserved_bytes: u64) -> Result<i128, StoreError> {
-        Ok(self.share_of(self.inner.free_bytes()?, reserved_bytes))
     }
 
     pub(super) fn share_of(&self, free_bytes: u64, reserved_bytes: u64) -> i128 {

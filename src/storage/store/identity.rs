@@ -65,7 +65,7 @@ pub fn read_identity(path: &Path) -> Result<Option<pb::Identity>, StoreError> {
 ///
 /// # Errors
 /// If the disk fails, or the file is damaged or missing.
-pub fn set_founders(path: &Path, founders: Vec<pb::NodeAddress>) -> Result<(), StoreError> {
+pub(crate) fn set_founders(path: &Path, founders: Vec<pb::NodeAddress>) -> Result<(), StoreError> {
     update(path, |identity| pb::Identity { founders, ..identity })
 }
 
@@ -74,7 +74,7 @@ pub fn set_founders(path: &Path, founders: Vec<pb::NodeAddress>) -> Result<(), S
 ///
 /// # Errors
 /// If the disk fails, or the file is damaged or missing.
-pub fn set_regions(path: &Path, regions: Vec<String>) -> Result<(), StoreError> {
+pub(crate) fn set_regions(path: &Path, regions: Vec<String>) -> Result<(), StoreError> {
     update(path, |identity| pb::Identity { regions, ..identity })
 }
 
@@ -104,7 +104,7 @@ pub fn begin_restore(path: &Path, disk: String) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// If the disk fails, or the file is damaged or missing.
-pub fn finish_restore(path: &Path) -> Result<(), StoreError> {
+pub(crate) fn finish_restore(path: &Path) -> Result<(), StoreError> {
     update(path, |identity| pb::Identity { restoring: false, ..identity })
 }
 

@@ -12,12 +12,12 @@ const MAX_PAGES: usize = 8;
 
 /// Keys that stay at the front until they are done. Clones share them, so that a blocking thread can read the next ones.
 #[derive(Clone)]
-pub struct KeyQueue(Arc<Mutex<(RecordScan, VecDeque<RecordKey>)>>);
+pub(crate) struct KeyQueue(Arc<Mutex<(RecordScan, VecDeque<RecordKey>)>>);
 
 impl KeyQueue {
     /// Queues the keys that the scan will return.
     #[must_use]
-    pub fn new(scan: RecordScan) -> Self {
+    pub(crate) fn new(scan: RecordScan) -> Self {
         Self(Arc::new(Mutex::new((scan, VecDeque::new()))))
     }
 
@@ -25,7 +25,7 @@ impl KeyQueue {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn front(&self, limit: usize) -> Result<Option<Vec<RecordKey>>, StoreError> {
+    pub(crate) fn front(&self, limit: usize) -> Result<Option<Vec<RecordKey>>, StoreError> {
         let (scan, keys) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..MAX_PAGES {
             if keys.len() >= limit {
@@ -45,7 +45,7 @@ impl KeyQueue {
     }
 
     /// Removes the first `count` keys.
-    pub fn mark_done(&self, count: usize) {
+    pub(crate) fn mark_done(&self, count: usize) {
         let (_, keys) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         keys.drain(..count.min(keys.len()));
     }

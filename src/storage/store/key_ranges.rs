@@ -20,7 +20,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn tenant_rows(
+    pub(crate) fn tenant_rows(
         &self,
         kind: KeyedRows,
         (tenant, after): (&TenantId, &str),
@@ -33,7 +33,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn indexed_keys(
+    pub(crate) fn indexed_keys(
         &self,
         index: KeyedRows,
         after: Option<&RecordKey>,
@@ -133,7 +133,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn rebuild_unfinished_index(&self, batch: &mut GroupBatch) -> Result<(), StoreError> {
+    pub(crate) fn rebuild_unfinished_index(&self, batch: &mut GroupBatch) -> Result<(), StoreError> {
         self.rows(KeyedRows::Unfinished.all(), usize::MAX, |key, _| {
             batch.delete(key);
             Ok(())

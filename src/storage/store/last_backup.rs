@@ -49,7 +49,7 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn set_last_backup(&self, unix_ms: u64) -> Result<(), StoreError> {
+    pub(crate) fn set_last_backup(&self, unix_ms: u64) -> Result<(), StoreError> {
         let path = self.inner.path.join(FILE);
         // No reader sees half of the file.
         let temporary = path.with_extension("new");
@@ -61,7 +61,7 @@ impl Store {
 
     /// The time of the last backup, if there is one. Blocks.
     #[must_use]
-    pub fn last_backup(&self) -> Option<u64> {
+    pub(crate) fn last_backup(&self) -> Option<u64> {
         std::fs::read_to_string(self.inner.path.join(FILE)).ok()?.trim_end().parse().ok()
     }
 }

@@ -19,7 +19,7 @@ use super::{Store, StoreError, identity};
 use crate::base::limits;
 
 /// A copy of a data directory. A node starts from it only after a restore. Dropping it deletes the files, which blocks.
-pub struct LiveCopy {
+pub(crate) struct LiveCopy {
     directory: PathBuf,
     _permit: OwnedSemaphorePermit,
 }
@@ -27,7 +27,7 @@ pub struct LiveCopy {
 impl LiveCopy {
     /// The path of the copy.
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.directory
     }
 }
@@ -54,7 +54,7 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails, or is nearly full.
-    pub fn copy_live(&self) -> Result<Option<LiveCopy>, StoreError> {
+    pub(crate) fn copy_live(&self) -> Result<Option<LiveCopy>, StoreError> {
         let Some((directory, permit)) = self.inner.snapshots.try_copy_dir() else { return Ok(None) };
         let copy = LiveCopy { directory, _permit: permit };
         let _format = self.inner.log.hold_format();
@@ -82,7 +82,7 @@ impl Store {
     }
 
     /// Waits until no copy exists, or is being made or deleted.
-    pub async fn wait_for_no_copy(&self) {
+    pub(crate) async fn wait_for_no_copy(&self) {
         self.inner.snapshots.wait_for_free_copy_dir().await;
     }
 

@@ -16,11 +16,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rocksdb::WriteBatch;
 
-pub use self::archive::LogArchive;
-pub use self::batch::LogBatch;
+pub(crate) use self::archive::LogArchive;
+pub(crate) use self::batch::LogBatch;
 use self::batch::Slot;
 use self::column_family::FamilyLog;
-pub use self::commit_marks::CommitMarks;
+pub(crate) use self::commit_marks::CommitMarks;
 use self::migration::Mirror;
 pub use self::segments::fuzz_log_segment;
 use self::segments::{SegmentLog, SegmentSettings};
@@ -40,12 +40,12 @@ pub struct LogStore(Arc<Formats>);
 /// How far the log is synced: the number after that of its last record, or 0 while the log is not in segments. It never
 /// goes back, also not over a crash. Clones share it, and do not keep the log open.
 #[derive(Clone, Debug, Default)]
-pub struct LogEnd(Arc<AtomicU64>);
+pub(crate) struct LogEnd(Arc<AtomicU64>);
 
 impl LogEnd {
     /// The present value.
     #[must_use]
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Acquire)
     }
 
@@ -112,13 +112,13 @@ impl LogStore {
 
     /// How far the log is synced.
     #[must_use]
-    pub fn end(&self) -> LogEnd {
+    pub(crate) fn end(&self) -> LogEnd {
         self.0.end.clone()
     }
 
     /// How far the log of each group is known to be committed.
     #[must_use]
-    pub fn commit_marks(&self) -> &CommitMarks {
+    pub(crate) fn commit_marks(&self) -> &CommitMarks {
         &self.0.commit_marks
     }
 
@@ -131,7 +131,7 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn open_archive(&self, group: GroupId) -> Result<LogArchive, StoreError> {
+    pub(crate) fn open_archive(&self, group: GroupId) -> Result<LogArchive, StoreError> {
         LogArchive::open(archive_dir(&self.0.data_dir, group), self.first_index(group)?)
     }
 
@@ -139,13 +139,13 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn first_index(&self, group: GroupId) -> Result<u64, StoreError> {
+    pub(crate) fn first_index(&self, group: GroupId) -> Result<u64, StoreError> {
         Ok(self.purged_id(group)?.map_or(0, |id| id.index.saturating_add(1)))
     }
 
     /// Whether the log is in segment files.
     #[must_use]
-    pub fn has_segments(&self) -> bool {
+    pub(crate) fn has_segments(&self) -> bool {
         self.0.segments.get().is_some()
     }
 
@@ -153,7 +153,7 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails. The content of the disk is then unknown, and the caller must not write any more.
-    pub fn write(&self, batch: LogBatch) -> Result<(), StoreError> {
+    pub(crate) fn write(&self, batch: LogBatch) -> Result<(), StoreError> {
         match self.0.segments.get() {
             Some(segments) => self.write_segments(segments, &batch),
             None => self.write_after(WriteBatch::default(), &batch),
@@ -183,7 +183,7 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn vote(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn vote(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|log| log.get(group, Slot::Vote), |log| log.get(group, Slot::Vote))
     }
 
@@ -191,7 +191,7 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn purged(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn purged(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|log| log.get(group, Slot::Purged), |log| log.get(group, Slot::Purged))
     }
 
@@ -199,7 +199,7 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn purged_id(&self, group: GroupId) -> Result<Option<pb::LogId>, StoreError> {
+    pub(crate) fn purged_id(&self, group: GroupId) -> Result<Option<pb::LogId>, StoreError> {
         Ok(self.purged(group)?.map(|bytes| codec::decode_message("the last purged entry's id", bytes)).transpose()?)
     }
 
@@ -207,13 +207,13 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn entries(&self, group: GroupId, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
+    pub(crate) fn entries(&self, group: GroupId, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
         self.read(|log| log.entries(group, start..end, usize::MAX), |log| log.entries(group, start..end))
     }
 
     /// Approximate size of a group's entries on disk, in bytes.
     #[must_use]
-    pub fn bytes(&self, group: GroupId) -> u64 {
+    pub(crate) fn bytes(&self, group: GroupId) -> u64 {
         self.read(|log| log.bytes(group), |log| log.bytes(group))
     }
 
@@ -221,7 +221,7 @@ impl LogStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn last_entry(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn last_entry(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|log| Ok(log.last_entry(group)?.map(|(_, entry)| entry)), |log| log.last_entry(group))
     }
 

@@ -63,21 +63,24 @@ use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::codec::{CodecError, keys, pb};
 
 pub(crate) use backlog::DiskBacklog;
-pub use config_handover::StoredRow;
-pub use due_records::DueRecord;
-pub use export::{Export, PinnedState};
-pub use global_rows::{GlobalRows, OutboxRow};
-pub use group::{GroupBatch, GroupSizes, GroupStore};
-pub use identity::{begin_restore, finish_restore, read_identity, set_founders, set_regions, set_version};
+pub(crate) use config_handover::StoredRow;
+pub(crate) use due_records::DueRecord;
+pub(crate) use export::{Export, PinnedState};
+pub(crate) use global_rows::GlobalRows;
+pub(crate) use group::GroupSizes;
+pub use group::{GroupBatch, GroupStore};
+pub use identity::{begin_restore, read_identity, set_version};
 pub(crate) use identity::{end_creation, has_store, may_create_cluster, permit_creation, require_no_foreign_files};
-pub use key_queue::KeyQueue;
-pub use live_copy::LiveCopy;
-pub use log::{CommitMarks, LogArchive, LogBatch, LogEnd, LogStore, fuzz_log_segment};
-pub use options::StoreResources;
-pub use record_scan::RecordScan;
-pub use scrub::{ScrubError, ScrubPoint};
-pub use snapshot_dirs::SnapshotFile;
-pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
+pub(crate) use identity::{finish_restore, set_founders, set_regions};
+pub(crate) use key_queue::KeyQueue;
+pub(crate) use live_copy::LiveCopy;
+pub use log::fuzz_log_segment;
+pub(crate) use log::{LogArchive, LogBatch, LogEnd, LogStore};
+pub(crate) use options::StoreResources;
+pub(crate) use record_scan::RecordScan;
+pub(crate) use scrub::ScrubPoint;
+pub(crate) use snapshot_dirs::SnapshotFile;
+pub(crate) use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
 pub(crate) use synced_log_end::SyncedLogEnd;
 
 use column_families::CurrentFamily;
@@ -198,7 +201,7 @@ impl Store {
     ///
     /// # Errors
     /// As there.
-    pub fn open_with(
+    pub(crate) fn open_with(
         path: &Path,
         settings: &StoreSettings,
         resources: StoreResources,
@@ -270,7 +273,7 @@ impl Store {
     ///
     /// # Errors
     /// When the disk fails. The call can be repeated.
-    pub fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
+    pub(crate) fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
         self.inner.adopt_version(version)
     }
 
@@ -291,7 +294,7 @@ impl Store {
     ///
     /// # Errors
     /// When the file system does not report it.
-    pub fn free_bytes(&self) -> Result<u64, StoreError> {
+    pub(crate) fn free_bytes(&self) -> Result<u64, StoreError> {
         self.inner.free_bytes()
     }
 
@@ -356,7 +359,7 @@ fn lock_directory(path: &Path) -> Result<File, StoreError> {
 ///
 /// # Errors
 /// If it has, and no restore has followed.
-pub fn check_unrepaired(path: &Path) -> Result<(), StoreError> {
+pub(crate) fn check_unrepaired(path: &Path) -> Result<(), StoreError> {
     let leftovers = path.join(REPAIR_LEFTOVERS);
     match leftovers.exists() {
         true => Err(StoreError::Damaged(format!("{} shows that RocksDB's repair has run", leftovers.display()))),
@@ -368,7 +371,7 @@ pub fn check_unrepaired(path: &Path) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// If the disk fails.
-pub fn accept_repair(path: &Path, name: &str) -> Result<(), StoreError> {
+pub(crate) fn accept_repair(path: &Path, name: &str) -> Result<(), StoreError> {
     match fs::rename(path.join(REPAIR_LEFTOVERS), path.join(format!("lost-{name}"))) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         moved => moved.map_err(|error| disk_error(path, &error)),

@@ -27,7 +27,7 @@ pub(super) const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
 
 /// The threads, files and memory that a store may use. The default fits the smallest machine.
 #[derive(Clone, Copy, Debug)]
-pub struct StoreResources {
+pub(crate) struct StoreResources {
     pub(super) threads: u64,
     /// Further tables are opened when they are read.
     pub(super) open_tables: u64,
@@ -39,7 +39,7 @@ impl StoreResources {
     /// `spare_files` is what the connections of clients leave of the limit of open files. Tables get half of it, and the
     /// rest is for the log, peers and transfers.
     #[must_use]
-    pub fn new(threads: u64, spare_files: u64) -> Self {
+    pub(crate) fn new(threads: u64, spare_files: u64) -> Self {
         Self {
             threads: threads.clamp(*limits::BACKGROUND_THREADS.start(), *limits::BACKGROUND_THREADS.end()),
             open_tables: (spare_files / 2).clamp(*limits::OPEN_TABLES.start(), *limits::OPEN_TABLES.end()),

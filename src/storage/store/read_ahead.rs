@@ -48,7 +48,7 @@ impl Store {
 impl GroupStore {
     /// Whether the record and the response of a key, or the fact that it has none, can be read without the disk.
     #[must_use]
-    pub fn is_cached(&self, key: &RecordKey) -> bool {
+    pub(crate) fn is_cached(&self, key: &RecordKey) -> bool {
         // The cache depends on RocksDB's own threads, so a simulation that asked it could not be repeated.
         match platform::simulated_machine() {
             Some(machine) => machine.read_duration().is_zero(),
@@ -57,7 +57,7 @@ impl GroupStore {
     }
 
     /// Reads the record and the response of a key into the cache. Blocks on the disk.
-    pub fn load_into_cache(&self, key: &RecordKey) {
+    pub(crate) fn load_into_cache(&self, key: &RecordKey) {
         let _left_to_the_caller = self.touch_key(key, Tier::Disk);
     }
 
@@ -86,7 +86,7 @@ impl GroupStore {
     }
 
     /// Reads the first `limit` records that expire from `from` on and before `until`. Returns how long that took.
-    pub async fn read_ahead_expired(&self, from: LogTime, until: LogTime, limit: u32) -> Duration {
+    pub(crate) async fn read_ahead_expired(&self, from: LogTime, until: LogTime, limit: u32) -> Duration {
         self.read_ahead(move |store| {
             store.due_records(from, until, limit as usize)?.iter().try_for_each(|due| due.bytes(store).map(drop))
         })
@@ -95,7 +95,7 @@ impl GroupStore {
 
     /// Reads the records that a batch changes. `is_own`: this node has proposed it, and so has read those of its own
     /// calls and of a regional sweep already.
-    pub async fn read_ahead_for(&self, batch: &Batch, is_own: bool) {
+    pub(crate) async fn read_ahead_for(&self, batch: &Batch, is_own: bool) {
         let mut cold = Vec::new();
         for operation in &batch.operations {
             if !is_own || self.id().is_global() {

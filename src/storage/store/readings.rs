@@ -63,7 +63,7 @@ impl GroupStore {
         self.inner.readings.values().sizes.get(&self.id()).copied().unwrap_or_default()
     }
 
-    /// [`Self::free_share_bytes`] at the last reading.
+    /// The group's equal share of the free disk space beyond `reserved_bytes`, at the last reading. Negative if less is free.
     pub(crate) fn last_free_share_bytes(&self, reserved_bytes: u64) -> Option<i128> {
         self.inner.readings.values().free_bytes.map(|free_bytes| self.share_of(free_bytes, reserved_bytes))
     }

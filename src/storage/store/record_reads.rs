@@ -26,7 +26,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn stored_envelope(&self, key: &RecordKey, digest: &Digest) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn stored_envelope(&self, key: &RecordKey, digest: &Digest) -> Result<Option<Bytes>, StoreError> {
         self.read_key(key, |reader| reader.envelope(digest))
     }
 

@@ -29,7 +29,7 @@ type Page = Vec<(RecordKey, Bytes)>;
 
 /// A scan of one group. It returns every selected record that exists from its beginning to its end, as it was at some
 /// time in between. A record may be returned more than once.
-pub struct RecordScan {
+pub(crate) struct RecordScan {
     store: GroupStore,
     /// The rows of the selected keys' names.
     names: Range<Vec<u8>>,
@@ -76,7 +76,7 @@ pub(super) struct RunningScans(Mutex<Vec<Weak<Mutex<Departures>>>>);
 impl GroupStore {
     /// Begins a scan of the selected keys. `None` selects all.
     #[must_use]
-    pub fn scan_records(&self, selection: Option<&KeySelection>) -> RecordScan {
+    pub(crate) fn scan_records(&self, selection: Option<&KeySelection>) -> RecordScan {
         let (first, end) = self.name_rows(selection);
         RecordScan::begin(self.clone(), first..end)
     }
@@ -103,7 +103,7 @@ impl RecordScan {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged. The scan then begins again.
-    pub fn next_page(&mut self, limit: usize) -> Result<Option<Page>, StoreError> {
+    pub(crate) fn next_page(&mut self, limit: usize) -> Result<Option<Page>, StoreError> {
         if self.phase == Phase::Ended {
             return Ok(None);
         }

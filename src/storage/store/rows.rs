@@ -24,7 +24,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn write_without_stall(&self, mut batch: GroupBatch) -> Result<(), StoreError> {
+    pub(crate) fn write_without_stall(&self, mut batch: GroupBatch) -> Result<(), StoreError> {
         let _writer = self.current.writer.lock().unwrap_or_else(PoisonError::into_inner);
         self.place_records(&mut batch)?;
         let mut recent = self.current.recent_mut();

@@ -27,7 +27,7 @@ use crate::storage::codec::{self, keys, pb};
 
 /// A moment before which a scrub leaves nothing outdated.
 #[derive(Clone, Debug)]
-pub struct ScrubPoint {
+pub(crate) struct ScrubPoint {
     /// RocksDB's sequence number.
     sequence: u64,
     /// The folders of the snapshots and backups that were in transfer.
@@ -42,7 +42,7 @@ pub struct ScrubPoint {
 impl ScrubPoint {
     /// Lets the scrub pause between its steps, for this long from now. Without it, the scrub runs at full speed.
     #[must_use]
-    pub fn paced_for(self, time: Duration) -> Self {
+    pub(crate) fn paced_for(self, time: Duration) -> Self {
         Self { paced_until: clock::monotonic().plus(time), ..self }
     }
 }
@@ -83,7 +83,7 @@ impl Scrubs {
 
 /// Why files are not scrubbed.
 #[derive(Debug, thiserror::Error)]
-pub enum ScrubError {
+pub(crate) enum ScrubError {
     /// Earlier data is still read.
     #[error("a snapshot or backup from before is still in transfer")]
     InTransfer,
@@ -100,11 +100,12 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn scrub_point(&self) -> Result<ScrubPoint, StoreError> {
+    #[cfg(test)]
+    pub(crate) fn scrub_point(&self) -> Result<ScrubPoint, StoreError> {
         self.finish_scrub_point(self.begin_scrub_point()?)
     }
 
-    /// The same while the groups run, whose last writes may still wait for the log.
+    /// The present moment while the groups run, whose last writes may still wait for the log.
     pub(crate) async fn running_scrub_point(self: &Arc<Self>) -> Result<ScrubPoint, StoreError> {
         let ended = |error: JoinError| StoreError::Disk(error.to_string());
         let before = Arc::clone(self);
@@ -132,7 +133,7 @@ impl Store {
     ///
     /// # Errors
     /// If outdated bytes from before `point` may be left. A later call tries again.
-    pub fn scrub(&self, point: &ScrubPoint) -> Result<(), ScrubError> {
+    pub(crate) fn scrub(&self, point: &ScrubPoint) -> Result<(), ScrubError> {
         let mut covered = self.scrubs.covered.lock().unwrap_or_else(PoisonError::into_inner);
         let oldest = self.inner.db.property_int_value("rocksdb.oldest-snapshot-sequence").map_err(StoreError::from)?;
         let is_pinned = oldest.is_some_and(|oldest| (1..point.sequence).contains(&oldest));
@@ -168,7 +169,7 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn last_scrub(&self) -> Result<Option<pb::Scrub>, StoreError> {
+    pub(crate) fn last_scrub(&self) -> Result<Option<pb::Scrub>, StoreError> {
         Ok(self.inner.db.get(keys::SCRUB)?.map(|bytes| codec::decode_message("a scrub", bytes)).transpose()?)
     }
 

@@ -24,7 +24,7 @@ const READ_BYTES: usize = 256 * 1024;
 
 /// One file of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotFile {
+pub(crate) struct SnapshotFile {
     /// Its length.
     pub bytes: u64,
     /// The CRC-32C of its bytes.

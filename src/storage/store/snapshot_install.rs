@@ -29,7 +29,7 @@ use crate::storage::codec::{self, keys, pb};
 
 /// A position in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FilePosition {
+pub(crate) struct FilePosition {
     /// The number of the file.
     pub file: usize,
     /// The offset in the file, in bytes.
@@ -38,7 +38,7 @@ pub struct FilePosition {
 
 /// Why a part of a snapshot was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReceiveError {
+pub(crate) enum ReceiveError {
     /// The snapshot as a whole is invalid.
     #[error("the snapshot is invalid: {0}")]
     Invalid(&'static str),
@@ -66,7 +66,7 @@ pub enum ReceiveError {
 }
 
 /// A snapshot that is being received.
-pub struct IncomingSnapshot {
+pub(crate) struct IncomingSnapshot {
     directory: PathBuf,
     files: Vec<SnapshotFile>,
     /// The number of the next file, and its received part.
@@ -77,7 +77,7 @@ pub struct IncomingSnapshot {
 
 /// A complete snapshot, synced to disk.
 #[derive(Debug)]
-pub struct ReceivedFiles {
+pub(crate) struct ReceivedFiles {
     directory: PathBuf,
     files: Vec<PathBuf>,
 }
@@ -96,7 +96,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the snapshot is invalid, or the disk fails or is full.
-    pub fn receive(&self, id: &str, files: Vec<SnapshotFile>) -> Result<IncomingSnapshot, ReceiveError> {
+    pub(crate) fn receive(&self, id: &str, files: Vec<SnapshotFile>) -> Result<IncomingSnapshot, ReceiveError> {
         if !snapshot_dirs::is_safe_name(id) {
             return Err(ReceiveError::Invalid("its id is invalid"));
         }
@@ -118,7 +118,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn delete_received(&self) -> Result<(), StoreError> {
+    pub(crate) fn delete_received(&self) -> Result<(), StoreError> {
         self.inner.snapshots.delete_incoming(self.id(), None)
     }
 
@@ -128,7 +128,7 @@ impl GroupStore {
     /// # Errors
     /// If the disk fails or stored data is damaged. The state is then unchanged, unless the commit was written: a
     /// restart completes such an install.
-    pub fn install(&self, received: ReceivedFiles, last: pb::LogId) -> Result<(), StoreError> {
+    pub(crate) fn install(&self, received: ReceivedFiles, last: pb::LogId) -> Result<(), StoreError> {
         let mut install = Install::new(self.clone(), received, last);
         STEPS.iter().try_for_each(|(_, step)| step(&mut install))
     }
@@ -137,7 +137,7 @@ impl GroupStore {
 impl IncomingSnapshot {
     /// The next position. `None` if everything is received.
     #[must_use]
-    pub fn position(&self) -> Option<FilePosition> {
+    pub(crate) fn position(&self) -> Option<FilePosition> {
         (self.number < self.files.len()).then_some(FilePosition { file: self.number, offset: self.received.bytes })
     }
 
@@ -168,7 +168,7 @@ impl IncomingSnapshot {
     ///
     /// # Errors
     /// If they are not the next ones, complete a file that is damaged, or the disk fails.
-    pub fn append(&mut self, at: FilePosition, data: &[u8]) -> Result<(), ReceiveError> {
+    pub(crate) fn append(&mut self, at: FilePosition, data: &[u8]) -> Result<(), ReceiveError> {
         let expected = self.position();
         let (true, Some(whole)) = (expected == Some(at), self.files.get(self.number).copied()) else {
             return Err(ReceiveError::OutOfOrder { expected, found: at });
@@ -208,7 +208,7 @@ impl IncomingSnapshot {
     ///
     /// # Errors
     /// If something is missing, or the disk fails.
-    pub fn finish(self) -> Result<ReceivedFiles, ReceiveError> {
+    pub(crate) fn finish(self) -> Result<ReceivedFiles, ReceiveError> {
         if self.position().is_some() {
             return Err(ReceiveError::Invalid("it is incomplete"));
         }
@@ -224,7 +224,7 @@ impl ReceivedFiles {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn delete(&self) -> Result<(), StoreError> {
+    pub(crate) fn delete(&self) -> Result<(), StoreError> {
         snapshot_dirs::remove_dir(&self.directory)
     }
 }

@@ -20,7 +20,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn traffic_summary(
+    pub(crate) fn traffic_summary(
         &self,
         days: Range<Day>,
         now_unix_ms: u64,
@@ -52,7 +52,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn traffic_rows(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<StoredRow>, StoreError> {
+    pub(crate) fn traffic_rows(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<StoredRow>, StoreError> {
         let (first, end) = keys::all();
         let start = after.map_or(first, |key| [key, &[0]].concat());
         self.rows((start, end), limit, |key, value| Ok((Bytes::copy_from_slice(key), value)))
@@ -85,7 +85,7 @@ impl TrafficRows for GroupStore {
 
 impl GroupBatch {
     /// Writes a change of the rows of traffic.
-    pub fn put_traffic(&mut self, write: &TrafficWrite) {
+    pub(crate) fn put_traffic(&mut self, write: &TrafficWrite) {
         match write {
             TrafficWrite::State(state) => self.put(keys::STATE, codec::encode_state(*state)),
             TrafficWrite::Counts(day, endpoint, counts) => {

@@ -21,7 +21,7 @@ impl GroupStore {
 
 impl GroupBatch {
     /// Writes the votes on a key, or removes its row if there are none.
-    pub fn put_votes(&mut self, key: &RecordKey, votes: &[Vote]) {
+    pub(crate) fn put_votes(&mut self, key: &RecordKey, votes: &[Vote]) {
         match votes {
             [] => self.delete_part(key, RecordRow::Votes),
             _ => self.put_part(key, RecordRow::Votes, &encode_votes(votes)),

@@ -83,7 +83,7 @@ impl GroupStore {
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn wait_for_room(&self) -> Result<(), StoreError> {
+    pub(crate) async fn wait_for_room(&self) -> Result<(), StoreError> {
         // If the backlog is that of other groups, this one adds at most a table to it.
         let needed_log_end = if self.is_backlog_full() { self.current.recent().needed_log_end } else { 0 };
         self.synced_log_end().reach(needed_log_end).await?;

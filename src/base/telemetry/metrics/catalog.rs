@@ -6,7 +6,7 @@
 
 /// Upper bounds of buckets, in ascending order, without the bucket of all larger values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Buckets {
+pub(crate) enum Buckets {
     /// In nanoseconds, but shown in seconds.
     Durations(&'static [u64]),
     /// Counts, or bytes.
@@ -16,7 +16,7 @@ pub enum Buckets {
 impl Buckets {
     /// The bounds.
     #[must_use]
-    pub const fn bounds(self) -> &'static [u64] {
+    pub(crate) const fn bounds(self) -> &'static [u64] {
         match self {
             Self::Durations(bounds) | Self::Sizes(bounds) => bounds,
         }
@@ -37,7 +37,7 @@ pub enum Kind {
 impl Kind {
     /// Name in the text format.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Counter => "counter",
             Self::Gauge => "gauge",
@@ -60,8 +60,9 @@ pub struct Metric {
 }
 
 /// Metrics on one subject.
+#[cfg(test)]
 #[derive(Debug)]
-pub struct Section {
+pub(crate) struct Section {
     /// Heading.
     pub title: &'static str,
     /// The metrics.
@@ -73,7 +74,7 @@ const MS: u64 = 1_000 * US;
 const S: u64 = 1_000 * MS;
 
 /// For calls and what they wait for: 50 µs to 10 s.
-pub const LATENCIES: Buckets = Buckets::Durations(&[
+pub(crate) const LATENCIES: Buckets = Buckets::Durations(&[
     50 * US,
     100 * US,
     200 * US,
@@ -93,12 +94,13 @@ pub const LATENCIES: Buckets = Buckets::Durations(&[
     10 * S,
 ]);
 /// For snapshot transfers: 100 ms to 30 minutes.
-pub const TRANSFER_DURATIONS: Buckets =
+pub(crate) const TRANSFER_DURATIONS: Buckets =
     Buckets::Durations(&[100 * MS, 500 * MS, S, 5 * S, 10 * S, 30 * S, 60 * S, 300 * S, 600 * S, 1_800 * S]);
 /// For the number of items in a batch.
-pub const COUNTS: Buckets = Buckets::Sizes(&[1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000]);
+pub(crate) const COUNTS: Buckets = Buckets::Sizes(&[1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000]);
 /// For the bytes of a batch: 1 KiB to 16 MiB.
-pub const BYTES: Buckets = Buckets::Sizes(&[1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24]);
+pub(crate) const BYTES: Buckets =
+    Buckets::Sizes(&[1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24]);
 
 macro_rules! table {
     ($($title:literal { $($name:ident = $kind:expr, $text:literal [$($label:literal)*] $help:literal;)* })*) => {
@@ -106,7 +108,8 @@ macro_rules! table {
             Metric { name: $text, kind: $kind, labels: &[$($label),*], help: $help };)*)*
 
         /// All metrics, in sections.
-        pub static SECTIONS: &[Section] = &[$(Section { title: $title, metrics: &[$(&$name),*] }),*];
+        #[cfg(test)]
+        pub(crate) static SECTIONS: &[$crate::base::telemetry::metrics::catalog::Section] = &[$($crate::base::telemetry::metrics::catalog::Section { title: $title, metrics: &[$(&$name),*] }),*];
     };
 }
 
@@ -333,7 +336,8 @@ table! {
 }
 
 /// All metrics, in the order of the reference page.
-pub fn all() -> impl Iterator<Item = &'static Metric> {
+#[cfg(test)]
+pub(crate) fn all() -> impl Iterator<Item = &'static Metric> {
     SECTIONS.iter().flat_map(|section| section.metrics.iter().copied())
 }
 

@@ -7,24 +7,24 @@ use super::catalog::{Buckets, Metric};
 use super::instruments::Histogram;
 
 /// Media type of the page.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// A page under construction. Metrics are added one by one.
 #[derive(Debug, Default)]
-pub struct Page {
+pub(crate) struct Page {
     text: String,
 }
 
 /// Adds samples to one metric of a page.
 #[derive(Debug)]
-pub struct Samples<'a> {
+pub(crate) struct Samples<'a> {
     text: &'a mut String,
     metric: &'static Metric,
 }
 
 impl Page {
     /// Begins a metric. Each may be on the page only once, with all its samples.
-    pub fn metric(&mut self, metric: &'static Metric) -> Samples<'_> {
+    pub(crate) fn metric(&mut self, metric: &'static Metric) -> Samples<'_> {
         let Metric { name, help, .. } = metric;
         // Writing to a string cannot fail.
         let _infallible = writeln!(self.text, "# HELP {name} {}", Escaped { text: help, quotes: false });
@@ -33,27 +33,27 @@ impl Page {
     }
 
     /// Adds a metric with one sample and no labels.
-    pub fn single_sample(&mut self, metric: &'static Metric, value: impl Display) {
+    pub(crate) fn single_sample(&mut self, metric: &'static Metric, value: impl Display) {
         self.metric(metric).value(&[], value);
     }
 
     /// Returns the text of the page.
     #[must_use]
-    pub fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         self.text
     }
 }
 
 impl Samples<'_> {
     /// Adds a sample. `labels` are the values of the metric's labels, in their order.
-    pub fn value(&mut self, labels: &[&dyn Display], value: impl Display) {
+    pub(crate) fn value(&mut self, labels: &[&dyn Display], value: impl Display) {
         self.text.push_str(self.metric.name);
         self.write_labels(labels, None);
         let _infallible = writeln!(self.text, " {value}");
     }
 
     /// Adds a histogram.
-    pub fn histogram(&mut self, labels: &[&dyn Display], histogram: &Histogram) {
+    pub(crate) fn histogram(&mut self, labels: &[&dyn Display], histogram: &Histogram) {
         let buckets = histogram.buckets();
         let bounds = buckets.bounds().iter().map(|bound| Some(*bound)).chain([None]);
         let mut below = 0_u64;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use super::catalog::Kind::{Counter as CounterKind, Gauge, Histogram as HistogramKind};
-use super::catalog::{LATENCIES, Metric, Section};
+use super::catalog::{LATENCIES, Metric};
 use super::exposition::Page;
 use super::instruments::{Counter, Histogram};
 use super::label_sets::{LABEL_SET_LIMITS, LabelSets};
@@ -56,7 +56,7 @@ super::catalog::table! {
 
 /// Gauges of a route.
 #[derive(Debug)]
-pub struct RouteGauges {
+pub(crate) struct RouteGauges {
     /// Name of the route.
     pub route: String,
     /// Number of its requests in flight.
@@ -67,7 +67,7 @@ pub struct RouteGauges {
 
 /// Current values of the gauges.
 #[derive(Debug)]
-pub struct GatewayGauges {
+pub(crate) struct GatewayGauges {
     /// All routes.
     pub routes: Vec<RouteGauges>,
     /// Bytes of request and response bodies in memory.
@@ -97,54 +97,54 @@ static BY_EXHAUSTED: LazyLock<LabelSets<1, 1>> = LazyLock::new(|| LabelSets::new
 static BY_CODE: LazyLock<LabelSets<1, 1>> = LazyLock::new(|| LabelSets::new(&REFUSED, [false], LABEL_SET_LIMITS));
 
 /// Changes the number of requests in flight that have a route: 1 or -1.
-pub fn add_gateway_in_flight(more: i64) {
+pub(crate) fn add_gateway_in_flight(more: i64) {
     REQUESTS_IN_FLIGHT.fetch_add(more, Ordering::Relaxed);
 }
 
 /// Counts a request with a route, by its verdict.
-pub fn count_gateway_request(route: &str, client_version: &str, verdict: &str, took: Duration) {
+pub(crate) fn count_gateway_request(route: &str, client_version: &str, verdict: &str, took: Duration) {
     REQUEST_DURATIONS.observe_duration(took);
     BY_ROUTE.increment([route, verdict]);
     BY_CLIENT.increment([client_version, verdict]);
 }
 
 /// Counts a request that was refused before it had a route.
-pub fn count_gateway_refusal(code: &str) {
+pub(crate) fn count_gateway_refusal(code: &str) {
     BY_CODE.increment([code]);
 }
 
 /// Counts a request in the stage `observe`, by the verdict that it would have got.
-pub fn count_gateway_observed(endpoint: &str, verdict: &str) {
+pub(crate) fn count_gateway_observed(endpoint: &str, verdict: &str) {
     BY_OBSERVED.increment([endpoint, verdict]);
 }
 
 /// Counts a response for a key whose earlier call got none.
-pub fn count_gateway_retry_success() {
+pub(crate) fn count_gateway_retry_success() {
     RETRY_SUCCESSES.increment();
 }
 
 /// Counts a request that was sent to an upstream.
-pub fn count_upstream_try(route: &str, again: bool) {
+pub(crate) fn count_upstream_try(route: &str, again: bool) {
     BY_TRY.increment([route, if again { "again" } else { "first" }]);
 }
 
 /// Counts a failed try.
-pub fn count_upstream_failure(route: &str, failure: &str) {
+pub(crate) fn count_upstream_failure(route: &str, failure: &str) {
     BY_FAILURE.increment([route, failure]);
 }
 
 /// Counts a defect in a response.
-pub fn count_response_defect(route: &str, defect: &str) {
+pub(crate) fn count_response_defect(route: &str, defect: &str) {
     BY_DEFECT.increment([route, defect]);
 }
 
 /// Counts a retry that was not made because the retry budget was exhausted.
-pub fn count_retry_budget_exhausted(route: &str) {
+pub(crate) fn count_retry_budget_exhausted(route: &str) {
     BY_EXHAUSTED.increment([route]);
 }
 
 /// Writes the page of a gateway.
-pub fn write_gateway(page: &mut Page, gauges: &GatewayGauges) {
+pub(crate) fn write_gateway(page: &mut Page, gauges: &GatewayGauges) {
     for sets in [&BY_ROUTE, &BY_CLIENT, &BY_TRY, &BY_FAILURE, &BY_DEFECT, &BY_OBSERVED] {
         sets.write(page);
     }

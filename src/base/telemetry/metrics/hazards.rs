@@ -14,7 +14,7 @@ const RECENT: Duration = Duration::from_secs(3_600);
 
 /// What a node has noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hazard {
+pub(crate) enum Hazard {
     /// Another node was started on a data directory that it must not run on.
     OutdatedNode,
     /// A state that the rules exclude.
@@ -28,7 +28,7 @@ static BROKEN_INVARIANTS: Counter = Counter::new();
 static CONTRADICTED_VERDICTS: Counter = Counter::new();
 
 /// Counts a hazard.
-pub fn count_hazard(hazard: Hazard) {
+pub(crate) fn count_hazard(hazard: Hazard) {
     match hazard {
         Hazard::OutdatedNode => OUTDATED_NODES.increment(),
         Hazard::BrokenInvariant => BROKEN_INVARIANTS.increment(),
@@ -42,7 +42,7 @@ pub fn count_hazard(hazard: Hazard) {
 
 /// Whether a hazard was counted in the last hour.
 #[must_use]
-pub fn is_recent_hazard(hazard: Hazard) -> bool {
+pub(crate) fn is_recent_hazard(hazard: Hazard) -> bool {
     last_counted(hazard).is_some_and(|at| clock::monotonic().since(at) < RECENT)
 }
 

@@ -7,28 +7,28 @@ use super::catalog::Buckets;
 
 /// A number that only grows.
 #[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
     /// Creates a counter at zero.
     #[must_use]
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
     /// Adds one.
-    pub fn increment(&self) {
+    pub(crate) fn increment(&self) {
         self.add(1);
     }
 
     /// Adds `more`.
-    pub fn add(&self, more: u64) {
+    pub(crate) fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
     /// The current value.
     #[must_use]
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -38,7 +38,7 @@ const MAX_BUCKETS: usize = 18;
 
 /// Distribution of values over buckets. Durations are stored in nanoseconds.
 #[derive(Debug)]
-pub struct Histogram {
+pub(crate) struct Histogram {
     buckets: Buckets,
     counts: [AtomicU64; MAX_BUCKETS],
     sum: AtomicU64,
@@ -47,18 +47,18 @@ pub struct Histogram {
 impl Histogram {
     /// Creates an empty histogram.
     #[must_use]
-    pub const fn new(buckets: Buckets) -> Self {
+    pub(crate) const fn new(buckets: Buckets) -> Self {
         assert!(buckets.bounds().len() < MAX_BUCKETS, "the last bucket counts all larger values");
         Self { buckets, counts: [const { AtomicU64::new(0) }; MAX_BUCKETS], sum: AtomicU64::new(0) }
     }
 
     /// Records a duration.
-    pub fn observe_duration(&self, duration: Duration) {
+    pub(crate) fn observe_duration(&self, duration: Duration) {
         self.observe(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
 
     /// Records a size or a count.
-    pub fn observe_size(&self, size: usize) {
+    pub(crate) fn observe_size(&self, size: usize) {
         self.observe(u64::try_from(size).unwrap_or(u64::MAX));
     }
 

@@ -14,7 +14,7 @@ use crate::base::limits;
 use crate::base::telemetry::LogThrottle;
 
 /// Value of labels without a set of their own. No tenant can have this name.
-pub const OTHER: &str = "(other)";
+pub(crate) const OTHER: &str = "(other)";
 
 /// Maximum size of a label set in bytes.
 const MAX_SET_BYTES: usize = 512;

@@ -14,7 +14,7 @@ mod hazards;
 mod instruments;
 pub(crate) mod label_sets;
 mod process;
-pub mod readings;
+pub(crate) mod readings;
 mod recorders;
 #[cfg(test)]
 mod reference_docs;
@@ -22,24 +22,24 @@ mod retries;
 mod security;
 mod spans;
 
-pub use exposition::{CONTENT_TYPE, Page, Samples};
-pub use gateway::{
+pub(crate) use exposition::{CONTENT_TYPE, Page};
+pub(crate) use gateway::{
     GatewayGauges, RouteGauges, add_gateway_in_flight, count_gateway_observed, count_gateway_refusal,
     count_gateway_request, count_gateway_retry_success, count_response_defect, count_retry_budget_exhausted,
     count_upstream_failure, count_upstream_try, write_gateway,
 };
-pub use hazards::{Hazard, count_hazard, is_recent_hazard};
-pub use instruments::{Counter, Histogram};
-pub use label_sets::OTHER;
-pub use recorders::{
-    Change, Direction, Forwarded, Limit, Method, Outcome, Overload, ReserveLabels, count_applied, count_batch,
-    count_call, count_forwarded, count_key_storm, count_leader_change, count_limited, count_log_sync,
-    count_modified_replays, count_overload, count_read_confirmation, count_record_changes, count_reserve,
-    count_snapshot, count_snapshot_bytes, leader_changes, write,
+pub(crate) use hazards::{Hazard, count_hazard, is_recent_hazard};
+pub(crate) use instruments::Counter;
+pub(crate) use label_sets::OTHER;
+pub use recorders::{Change, Limit, Method, Outcome, ReserveLabels, count_call, count_record_changes, count_reserve};
+pub(crate) use recorders::{
+    Direction, Forwarded, Overload, count_applied, count_batch, count_forwarded, count_key_storm, count_leader_change,
+    count_limited, count_log_sync, count_modified_replays, count_overload, count_read_confirmation, count_snapshot,
+    count_snapshot_bytes, leader_changes, write,
 };
-pub use retries::{Retry, count_retry};
-pub use security::{
+pub(crate) use retries::{Retry, count_retry};
+pub(crate) use security::{
     PlaintextConnection, count_access_refusal, count_tls_refusal, set_certificate_expiry, set_tls_reload_failing,
 };
 pub(crate) use security::{count_delayed_handshake, has_handshake_storm};
-pub use spans::count_spans;
+pub(crate) use spans::count_spans;

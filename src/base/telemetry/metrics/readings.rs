@@ -3,12 +3,12 @@
 use super::instruments::Counter;
 use super::recorders::{CALLS, DURATIONS, OVERLOADS, RESERVES};
 use super::retries::RETRIES;
-pub use super::security::{has_expired_certificate, tls_state};
+pub(crate) use super::security::{has_expired_certificate, tls_state};
 use super::{Method, Outcome};
 
 /// Sums since the start of the process.
 #[derive(Clone, Debug)]
-pub struct Totals {
+pub(crate) struct Totals {
     /// Calls of clients.
     pub calls: u64,
     /// Reserve calls that were not granted because their key had been granted before.
@@ -24,7 +24,7 @@ pub struct Totals {
 
 /// Reads the totals.
 #[must_use]
-pub fn totals() -> Totals {
+pub(crate) fn totals() -> Totals {
     let mut duplicates_prevented = 0;
     RETRIES.for_each(|_, [prevented, ..]| duplicates_prevented += prevented.get());
     let indefinite = CALLS.iter().filter_map(|row| row.get(Outcome::FailedIndefinite.at()));
@@ -39,7 +39,7 @@ pub fn totals() -> Totals {
 }
 
 /// Calls `read` with the tenant, endpoint and client version of each label set of Reserve calls, and its counts.
-pub fn for_each_client(mut read: impl FnMut([&str; 3], &dyn Fn(Outcome) -> u64)) {
+pub(crate) fn for_each_client(mut read: impl FnMut([&str; 3], &dyn Fn(Outcome) -> u64)) {
     RESERVES.for_each(|[tenant, endpoint, _, version], counters| {
         read([tenant, endpoint, version], &|outcome| counters.get(outcome.at()).map_or(0, Counter::get));
     });

@@ -16,21 +16,21 @@ use crate::base::limits;
 
 /// Declares an enum whose variants are the values of a label.
 macro_rules! label {
-    ($(#[$doc:meta])* $name:ident { $($(#[$value_doc:meta])* $value:ident = $text:literal,)* }) => {
+    ($(#[$doc:meta])* $visibility:vis $name:ident { $($(#[$value_doc:meta])* $value:ident = $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum $name {
+        $visibility enum $name {
             $($(#[$value_doc])* $value,)*
         }
 
         impl $name {
             /// Every value.
-            pub const ALL: &[Self] = &[$(Self::$value),*];
+            pub(crate) const ALL: &[Self] = &[$(Self::$value),*];
             const COUNT: usize = Self::ALL.len();
 
             /// The text of the label.
             #[must_use]
-            pub const fn as_str(self) -> &'static str {
+            pub(crate) const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$value => $text,)*
                 }
@@ -46,7 +46,7 @@ macro_rules! label {
 
 label! {
     /// Method of a call.
-    Method {
+    pub Method {
         /// Requests the permission to execute.
         Reserve = "reserve",
         /// Records the response.
@@ -68,7 +68,7 @@ label! {
 
 label! {
     /// Outcome of a call.
-    Outcome {
+    pub Outcome {
         /// A new grant.
         Granted = "granted",
         /// The same grant again, for the same nonce.
@@ -116,7 +116,7 @@ label! {
 
 label! {
     /// The limit that a refused call has reached.
-    Overload {
+    pub(crate) Overload {
         /// Operations that wait for a batch.
         Operations = "operations",
         /// Bytes of operations that wait or are in flight.
@@ -148,7 +148,7 @@ label! {
 
 label! {
     /// The limit that refused a grant.
-    Limit {
+    pub Limit {
         /// Grants of the key that may have been executed.
         Attempts = "attempts",
         /// Keys of the tenant.
@@ -176,7 +176,7 @@ label! {
 
 label! {
     /// Direction of a transfer between two nodes, as seen by this node.
-    Direction {
+    pub(crate) Direction {
         /// From this node.
         Sent = "sent",
         /// To this node.
@@ -186,7 +186,7 @@ label! {
 
 label! {
     /// Result of a forwarded call.
-    Forwarded {
+    pub(crate) Forwarded {
         /// The call had an outcome.
         Answered = "answered",
         /// A failure: nothing was done, and nothing will be.
@@ -200,7 +200,7 @@ label! {
 
 label! {
     /// Effect of an applied entry on a record.
-    Change {
+    pub Change {
         /// The record was created.
         Created = "created",
         /// The key was completed.
@@ -324,27 +324,27 @@ pub fn count_reserve(whose: ReserveLabels<'_>, outcome: Outcome) {
 }
 
 /// Counts a call that was refused because a limit of the node was reached.
-pub fn count_overload(limit: Overload) {
+pub(crate) fn count_overload(limit: Overload) {
     increment(&OVERLOADS, limit.at());
 }
 
 /// Counts a grant that a limit of the tenant or endpoint refused.
-pub fn count_limited(tenant: &TenantId, limit: Limit) {
+pub(crate) fn count_limited(tenant: &TenantId, limit: Limit) {
     LIMITED.add([tenant.as_str()], |counters| increment(counters, limit.at()));
 }
 
 /// Counts a key storm: a client seems to use a new key for each retry.
-pub fn count_key_storm(tenant: &TenantId, endpoint: &EndpointName) {
+pub(crate) fn count_key_storm(tenant: &TenantId, endpoint: &EndpointName) {
     CLIENT_ALARMS.add([tenant.as_str(), endpoint.as_str()], |[storms, _]| storms.increment());
 }
 
 /// Counts an alarm about modified replays: a client sends known keys with other requests.
-pub fn count_modified_replays(tenant: &TenantId, endpoint: &EndpointName) {
+pub(crate) fn count_modified_replays(tenant: &TenantId, endpoint: &EndpointName) {
     CLIENT_ALARMS.add([tenant.as_str(), endpoint.as_str()], |[_, modified]| modified.increment());
 }
 
 /// Counts a forwarded call. `took` is the whole time on the node that forwarded it.
-pub fn count_forwarded(direction: Direction, outcome: Forwarded, took: Duration) {
+pub(crate) fn count_forwarded(direction: Direction, outcome: Forwarded, took: Duration) {
     if let Some(row) = FORWARDED.get(direction.at()) {
         increment(row, outcome.at());
     }
@@ -355,36 +355,36 @@ pub fn count_forwarded(direction: Direction, outcome: Forwarded, took: Duration)
 }
 
 /// Counts a new leader of a group, or a new term of the same one.
-pub fn count_leader_change(partition: PartitionId) {
+pub(crate) fn count_leader_change(partition: PartitionId) {
     increment(&LEADER_CHANGES, usize::from(partition.0));
 }
 
 /// How often the leader of a group has changed.
 #[must_use]
-pub fn leader_changes(partition: PartitionId) -> u64 {
+pub(crate) fn leader_changes(partition: PartitionId) -> u64 {
     LEADER_CHANGES.get(usize::from(partition.0)).map_or(0, Counter::get)
 }
 
 /// Counts a log entry from proposal to apply.
-pub fn count_batch(operations: usize, took: Duration) {
+pub(crate) fn count_batch(operations: usize, took: Duration) {
     BATCH_OPERATIONS.observe_size(operations);
     COMMIT_DURATION.observe_duration(took);
 }
 
 /// Counts a confirmation of leadership for a read.
-pub fn count_read_confirmation(took: Duration) {
+pub(crate) fn count_read_confirmation(took: Duration) {
     READ_CONFIRM_DURATION.observe_duration(took);
 }
 
 /// Counts a write and sync of the log.
-pub fn count_log_sync(entries: usize, bytes: usize, took: Duration) {
+pub(crate) fn count_log_sync(entries: usize, bytes: usize, took: Duration) {
     LOG_SYNC_ENTRIES.observe_size(entries);
     LOG_SYNC_BYTES.observe_size(bytes);
     LOG_SYNC_DURATION.observe_duration(took);
 }
 
 /// Counts operations that were applied and written in one batch.
-pub fn count_applied(operations: usize, took: Duration) {
+pub(crate) fn count_applied(operations: usize, took: Duration) {
     APPLIED_OPERATIONS.add(u64::try_from(operations).unwrap_or(u64::MAX));
     APPLY_DURATION.observe_duration(took);
 }
@@ -405,7 +405,7 @@ pub fn count_record_changes(
 }
 
 /// Counts a snapshot transfer, `whole` if it was completed.
-pub fn count_snapshot(direction: Direction, whole: bool, took: Duration) {
+pub(crate) fn count_snapshot(direction: Direction, whole: bool, took: Duration) {
     if let Some(row) = SNAPSHOTS.get(direction.at()) {
         increment(row, usize::from(!whole));
     }
@@ -415,12 +415,12 @@ pub fn count_snapshot(direction: Direction, whole: bool, took: Duration) {
 }
 
 /// Counts transferred bytes of a snapshot.
-pub fn count_snapshot_bytes(direction: Direction, bytes: usize) {
+pub(crate) fn count_snapshot_bytes(direction: Direction, bytes: usize) {
     add(&SNAPSHOT_BYTES, direction.at(), u64::try_from(bytes).unwrap_or(u64::MAX));
 }
 
 /// Writes all of these metrics, and those of the process.
-pub fn write(page: &mut Page) {
+pub(crate) fn write(page: &mut Page) {
     write_calls(page);
     write_sets(page);
     super::hazards::write(page);

@@ -14,7 +14,7 @@ const REMEMBERED_KEYS: usize = 1 << 18;
 
 /// The answer to a Reserve of a key that had been granted before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Retry {
+pub(crate) enum Retry {
     /// The first response.
     Replayed,
     /// The first attempt is still running. This is no result yet.
@@ -30,7 +30,7 @@ pub(super) static RETRIES: LazyLock<LabelSets<3, 4>> =
     LazyLock::new(|| LabelSets::new(&catalog::RETRIED_KEYS, [true; 3], LABEL_SET_LIMITS));
 
 /// Counts a retry of `key`.
-pub fn count_retry(whose: ReserveLabels<'_>, key: &str, retry: Retry) {
+pub(crate) fn count_retry(whose: ReserveLabels<'_>, key: &str, retry: Retry) {
     let ReserveLabels { tenant, endpoint, severity: _, client_version } = whose;
     let is_new = retry != Retry::InProgress && remember(tenant, key, retry);
     RETRIES.add([tenant, endpoint.as_str(), client_version], |[prevented, replayed, flagged, unknown]| {

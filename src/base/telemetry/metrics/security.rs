@@ -35,12 +35,12 @@ pub(super) static ACCESS_REFUSALS: LazyLock<LabelSets<4, 1>> =
 
 /// Counts a connection without TLS as open until it is dropped.
 #[derive(Debug)]
-pub struct PlaintextConnection(&'static str);
+pub(crate) struct PlaintextConnection(&'static str);
 
 impl PlaintextConnection {
     /// Counts a connection that a port has accepted.
     #[must_use]
-    pub fn count(port: &'static str) -> Self {
+    pub(crate) fn count(port: &'static str) -> Self {
         update(port, |counts| {
             counts.plaintext_open += 1;
             counts.plaintext_accepted += 1;
@@ -56,7 +56,7 @@ impl Drop for PlaintextConnection {
 }
 
 /// Counts a connection that was refused before its first request.
-pub fn count_tls_refusal(port: &'static str) {
+pub(crate) fn count_tls_refusal(port: &'static str) {
     update(port, |counts| counts.refused += 1);
 }
 
@@ -75,19 +75,19 @@ pub(crate) fn has_handshake_storm() -> bool {
 }
 
 /// Records whether the TLS files of a port could not be used when they were last read.
-pub fn set_tls_reload_failing(port: &'static str, is_failing: bool) {
+pub(crate) fn set_tls_reload_failing(port: &'static str, is_failing: bool) {
     update(port, |counts| counts.is_reload_failing = is_failing);
 }
 
 /// Records the earliest expiry of the certificates that are in use for a setting, and when its file stops working.
-pub fn set_certificate_expiry(setting: &'static str, unix_s: i64, usable_until_unix_s: i64) {
+pub(crate) fn set_certificate_expiry(setting: &'static str, unix_s: i64, usable_until_unix_s: i64) {
     USABLE_UNTIL.lock().unwrap_or_else(PoisonError::into_inner).insert(setting, usable_until_unix_s);
     EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).insert(setting, unix_s);
 }
 
 /// Counts a call that its caller may not make. `tenant` and `client_version` may be any text, or empty: an invalid one
 /// is counted as [`OTHER`]. `is_enforced` is false if the call was served all the same.
-pub fn count_access_refusal(tenant: &str, client_version: &str, code: &'static str, is_enforced: bool) {
+pub(crate) fn count_access_refusal(tenant: &str, client_version: &str, code: &'static str, is_enforced: bool) {
     let is_tenant = tenant.is_empty() || TenantId::parse(tenant).is_ok();
     let is_version = client_version.len() <= limits::MAX_CLIENT_VERSION_BYTES
         && client_version.bytes().all(|byte| byte.is_ascii_graphic());
@@ -101,14 +101,14 @@ pub fn count_access_refusal(tenant: &str, client_version: &str, code: &'static s
 
 /// The seconds until the first certificate in use expires, and whether the TLS files of a port cannot be used.
 #[must_use]
-pub fn tls_state() -> (Option<i64>, bool) {
+pub(crate) fn tls_state() -> (Option<i64>, bool) {
     let first = EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).values().min().copied();
     let is_failing = PORTS.lock().unwrap_or_else(PoisonError::into_inner).values().any(|port| port.is_reload_failing);
     (first.map(|unix_s| unix_s.saturating_sub((clock::wall_unix_ms() / 1_000).cast_signed())), is_failing)
 }
 
 /// Whether new connections fail because a certificate in use has expired.
-pub fn has_expired_certificate() -> bool {
+pub(crate) fn has_expired_certificate() -> bool {
     let now_unix_s = (clock::wall_unix_ms() / 1_000).cast_signed();
     USABLE_UNTIL.lock().unwrap_or_else(PoisonError::into_inner).values().any(|until| *until < now_unix_s)
 }

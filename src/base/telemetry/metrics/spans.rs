@@ -10,7 +10,7 @@ use super::instruments::Counter;
 static SPANS: OnceLock<[Counter; 2]> = OnceLock::new();
 
 /// Counts spans that the collector took, or that were dropped.
-pub fn count_spans(spans: usize, is_exported: bool) {
+pub(crate) fn count_spans(spans: usize, is_exported: bool) {
     let [exported, dropped] = SPANS.get_or_init(|| [const { Counter::new() }; 2]);
     (if is_exported { exported } else { dropped }).add(u64::try_from(spans).unwrap_or(u64::MAX));
 }

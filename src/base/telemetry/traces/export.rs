@@ -31,7 +31,7 @@ const LOG_WINDOW: Duration = Duration::from_secs(60);
 
 /// Where spans go, and how many.
 #[derive(Clone, Debug)]
-pub struct TraceSettings {
+pub(crate) struct TraceSettings {
     /// The collector.
     pub collector: CollectorUrl,
     /// The share of calls without a `traceparent` that are recorded.
@@ -40,7 +40,7 @@ pub struct TraceSettings {
 
 /// The address of a collector: `http://HOST:PORT` or `https://HOST:PORT`.
 #[derive(Clone, Debug)]
-pub struct CollectorUrl(Uri);
+pub(crate) struct CollectorUrl(Uri);
 
 impl FromStr for CollectorUrl {
     type Err = &'static str;
@@ -60,11 +60,11 @@ impl FromStr for CollectorUrl {
 
 /// A share from 0 to 1.
 #[derive(Clone, Copy, Debug)]
-pub struct SampleRatio(f64);
+pub(crate) struct SampleRatio(f64);
 
 impl SampleRatio {
     /// The default of `otlp_ratio`.
-    pub const DEFAULT: f64 = 0.01;
+    pub(crate) const DEFAULT: f64 = 0.01;
 
     /// Whether the trace with this random number is recorded.
     pub(super) fn includes(self, random: u64) -> bool {
@@ -83,7 +83,7 @@ impl FromStr for SampleRatio {
 
 /// The process that the spans come from.
 #[derive(Clone, Copy, Debug)]
-pub enum Source<'a> {
+pub(crate) enum Source<'a> {
     /// A node of the store.
     Node {
         /// Its region.
@@ -97,7 +97,7 @@ pub enum Source<'a> {
 
 /// Why spans cannot be exported.
 #[derive(Debug, thiserror::Error)]
-pub enum ExportError {
+pub(crate) enum ExportError {
     /// The TLS configuration is invalid.
     #[error("cannot set up TLS for the collector: {0}")]
     Tls(#[from] TlsError),
@@ -108,7 +108,7 @@ pub enum ExportError {
 
 /// The task that sends spans.
 #[derive(Debug)]
-pub struct Exporter {
+pub(crate) struct Exporter {
     stop: oneshot::Sender<()>,
     task: JoinSet<()>,
 }
@@ -118,7 +118,7 @@ impl Exporter {
     ///
     /// # Errors
     /// If the environment is invalid. A collector that does not respond is no error.
-    pub fn start(settings: TraceSettings, source: Source<'_>) -> Result<Self, ExportError> {
+    pub(crate) fn start(settings: TraceSettings, source: Source<'_>) -> Result<Self, ExportError> {
         let TraceSettings { collector: CollectorUrl(url), ratio } = settings;
         let tls = (url.scheme_str() == Some("https")).then(|| TlsConnector::new(&ClientTls::default())).transpose()?;
         let endpoint = Endpoint::from(url).connect_timeout(EXPORT_TIMEOUT);
@@ -136,7 +136,7 @@ impl Exporter {
     }
 
     /// Sends the spans that are left, for a second at most.
-    pub async fn shutdown(mut self) {
+    pub(crate) async fn shutdown(mut self) {
         drop(self.stop);
         let _dropped = timeout(FLUSH_TIMEOUT, self.task.join_next()).await;
     }

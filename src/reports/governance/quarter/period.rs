@@ -6,12 +6,12 @@ use crate::rules::traffic::Day;
 
 /// A quarter of a year in UTC, such as `2026Q4`: the number of quarters since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quarter(u32);
+pub(crate) struct Quarter(u32);
 
 impl Quarter {
     /// The quarter of a day.
     #[must_use]
-    pub fn of(day: Day) -> Self {
+    pub(crate) fn of(day: Day) -> Self {
         use chrono::Datelike as _;
         let date = chrono::DateTime::from_timestamp(i64::from(day.0) * 86_400, 0).unwrap_or_default();
         Self((date.year_ce().1 - 1970) * 4 + date.month0() / 3)
@@ -19,13 +19,13 @@ impl Quarter {
 
     /// The quarter before it.
     #[must_use]
-    pub const fn previous(self) -> Self {
+    pub(crate) const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
     /// Its days.
     #[must_use]
-    pub fn days(self) -> std::ops::Range<Day> {
+    pub(crate) fn days(self) -> std::ops::Range<Day> {
         self.first_day()..Self(self.0 + 1).first_day()
     }
 

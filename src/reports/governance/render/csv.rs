@@ -8,7 +8,7 @@ use crate::reports::governance::document::{Cell, Table};
 
 /// A text for a cell of CSV: with a `'` before it if a spreadsheet would take it for a formula.
 #[must_use]
-pub fn csv_text(text: &str) -> Cow<'_, str> {
+pub(crate) fn csv_text(text: &str) -> Cow<'_, str> {
     if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { format!("'{text}").into() } else { text.into() }
 }
 

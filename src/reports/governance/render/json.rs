@@ -7,7 +7,7 @@ use crate::reports::governance::Document;
 use crate::reports::governance::document::{Cell, Column, Table};
 
 /// The version of the JSON. New tables and columns do not change it.
-pub const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 #[derive(Serialize)]
 struct JsonDocument<'a> {

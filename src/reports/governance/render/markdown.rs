@@ -6,7 +6,7 @@ use crate::reports::governance::document::{Cell, Table};
 
 /// A text for any place in Markdown, which shows it as it is: on one line, without markup and without links.
 #[must_use]
-pub fn markdown_text(text: &str) -> String {
+pub(crate) fn markdown_text(text: &str) -> String {
     let text = printable(text);
     // Blanks at the beginning of a line would make it code.
     let text = text.trim_start();

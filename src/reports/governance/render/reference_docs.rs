@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::VERSION;
+use super::json::VERSION;
 use crate::base::golden_files;
 use crate::reports::governance::document::Table;
 use crate::reports::governance::evidence::Scope;

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
+use super::csv::csv_text;
 use super::*;
 use crate::reports::governance::document::{Column, Outcome};
 

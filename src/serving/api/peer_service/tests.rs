@@ -8,6 +8,7 @@ use tonic::Code;
 use super::*;
 use crate::base::ids::PartitionId;
 use crate::base::peer_proto::v1::{Facts, Node};
+use crate::base::platform::BoundPort;
 use crate::consensus::peers::Peers;
 use crate::region::fixture::{Fixture, open_operation};
 
@@ -27,8 +28,8 @@ async fn serve_node(tasks: &mut JoinSet<()>) -> (String, watch::Sender<bool>) {
 
 /// Like `served`, but returns the node's `Peers`.
 async fn serve_node_with_peers(tasks: &mut JoinSet<()>) -> (Arc<Peers>, watch::Sender<bool>) {
-    let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let port = BoundPort::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let (address, listener) = (port.address().to_string(), port.listen().unwrap());
     let (stop, shutdown) = watch::channel(false);
     let peers = Peers::new(node(1, &address, "a"), facts("c"));
     tasks.spawn(serve(listener, Cluster::new(Arc::clone(&peers), false), shutdown));
@@ -141,8 +142,8 @@ async fn calls_that_were_cancelled_while_a_node_was_suspended_do_not_end_the_con
 #[tokio::test]
 async fn a_single_region_node_stops_when_it_is_called_for_a_global_group() {
     let fixture = Fixture::follower(vec![open_operation()]).await;
-    let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let port = BoundPort::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let (address, listener) = (port.address().to_string(), port.listen().unwrap());
     let cluster = Cluster::new(Arc::clone(&fixture.peers), true);
     cluster.set_region(&fixture.region);
     let (_stop, shutdown) = watch::channel(false);

@@ -13,7 +13,7 @@ use crate::storage::backup::writer::write_end;
 use crate::storage::backup::{header, padding};
 
 /// Reads a stream of bytes on a thread that may block.
-pub struct StreamReader {
+pub(crate) struct StreamReader {
     parts: BoxStream<'static, io::Result<Bytes>>,
     rest: Bytes,
     runtime: Handle,
@@ -22,7 +22,7 @@ pub struct StreamReader {
 impl StreamReader {
     /// Another thread has to drive `runtime`.
     #[must_use]
-    pub fn new(parts: BoxStream<'static, io::Result<Bytes>>, runtime: Handle) -> Self {
+    pub(crate) fn new(parts: BoxStream<'static, io::Result<Bytes>>, runtime: Handle) -> Self {
         Self { parts: parts.fuse().boxed(), rest: Bytes::new(), runtime }
     }
 }
@@ -43,7 +43,7 @@ impl Bucket {
     ///
     /// # Errors
     /// If its index is missing or damaged, or the provider fails.
-    pub fn archive(&self, backup: &str) -> Result<StreamReader, BucketError> {
+    pub(crate) fn archive(&self, backup: &str) -> Result<StreamReader, BucketError> {
         let index = self.index(backup)?;
         let damaged = |_| BucketError::Damaged(self.url_of(backup));
         // Each object, with the padding and the headers before it.

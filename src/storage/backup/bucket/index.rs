@@ -72,7 +72,7 @@ impl Bucket {
     ///
     /// # Errors
     /// If the provider fails.
-    pub fn backups(&self) -> Result<Vec<String>, BucketError> {
+    pub(crate) fn backups(&self) -> Result<Vec<String>, BucketError> {
         let mut names = self.names()?;
         names.retain(|name| {
             let run = name.strip_prefix("holdfast-").and_then(|rest| rest.strip_suffix(".json"));
@@ -85,7 +85,7 @@ impl Bucket {
     ///
     /// # Errors
     /// If the manifest is missing or damaged, or the provider fails.
-    pub fn manifest(&self, backup: &str) -> Result<Manifest, BucketError> {
+    pub(crate) fn manifest(&self, backup: &str) -> Result<Manifest, BucketError> {
         Ok(self.index(backup)?.into_manifest())
     }
 

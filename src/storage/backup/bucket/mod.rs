@@ -34,10 +34,9 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutOptions};
 use tokio::runtime::Handle;
 
-pub use self::download::StreamReader;
-pub use self::prune::Pruned;
+pub(crate) use self::download::StreamReader;
 use self::retry::ProviderState;
-pub use self::upload::{BackupRun, StoredBackup};
+pub(crate) use self::upload::{BackupRun, StoredBackup};
 use crate::base::limits;
 
 const DATA: &str = "holdfast-data";
@@ -46,7 +45,7 @@ const RUNNING: &str = "holdfast-running";
 
 /// A folder in a bucket.
 #[derive(Clone)]
-pub struct Bucket {
+pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
     url: String,
     runtime: Handle,
@@ -56,7 +55,7 @@ pub struct Bucket {
 
 /// Why a backup in a bucket cannot be made or read.
 #[derive(Debug, thiserror::Error)]
-pub enum BucketError {
+pub(crate) enum BucketError {
     /// The URL names no bucket. It is not repeated, because it may have a password.
     #[error(
         "this URL is not supported: write a local path, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER or \
@@ -113,7 +112,7 @@ impl Bucket {
     ///
     /// # Errors
     /// If the URL or the settings are invalid.
-    pub fn open(url: &str, runtime: Handle) -> Result<Self, BucketError> {
+    pub(crate) fn open(url: &str, runtime: Handle) -> Result<Self, BucketError> {
         let url = url.trim_end_matches('/');
         let (scheme, rest) = url.split_once("://").ok_or(BucketError::Url)?;
         let (name, folder) = rest.split_once('/').unwrap_or((rest, ""));
@@ -142,7 +141,7 @@ impl Bucket {
 
     /// The URL of an object in the folder.
     #[must_use]
-    pub fn url_of(&self, name: &str) -> String {
+    pub(crate) fn url_of(&self, name: &str) -> String {
         format!("{}/{name}", self.url)
     }
 
@@ -150,7 +149,7 @@ impl Bucket {
     ///
     /// # Errors
     /// If the provider fails.
-    pub fn names(&self) -> Result<Vec<String>, BucketError> {
+    pub(crate) fn names(&self) -> Result<Vec<String>, BucketError> {
         let mut names: Vec<_> = self.list_top()?.into_iter().map(|object| object.location.to_string()).collect();
         names.sort_unstable();
         Ok(names)
@@ -160,7 +159,7 @@ impl Bucket {
     ///
     /// # Errors
     /// If it is missing or larger than any of a backup, or the provider fails.
-    pub fn read(&self, name: &str) -> Result<Bytes, BucketError> {
+    pub(crate) fn read(&self, name: &str) -> Result<Bytes, BucketError> {
         self.runtime.block_on(self.fetch(name))
     }
 

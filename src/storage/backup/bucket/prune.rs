@@ -14,7 +14,7 @@ use crate::base::limits;
 
 /// The result of pruning.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Pruned {
+pub(crate) struct Pruned {
     /// The number of backups that were removed.
     pub backups: usize,
     /// The URL of the mark of another run, because of which objects are left for a later one.
@@ -27,7 +27,7 @@ impl BackupRun {
     ///
     /// # Errors
     /// If the provider fails, or an index is damaged, so that it is unknown which objects it needs.
-    pub fn prune(self, cluster_id: &str, keep: usize, idle_ms: i64) -> Result<Pruned, BucketError> {
+    pub(crate) fn prune(self, cluster_id: &str, keep: usize, idle_ms: i64) -> Result<Pruned, BucketError> {
         if let Some(other) = self.other_run(idle_ms)? {
             return Ok(Pruned { backups: 0, deferred_by: Some(other) });
         }

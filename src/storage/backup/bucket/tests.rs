@@ -5,6 +5,7 @@ use std::fs;
 use object_store::memory::InMemory;
 use tokio::runtime::Runtime;
 
+use super::prune::Pruned;
 use super::*;
 use crate::storage::backup::partial::{TAIL_BYTES, table_id};
 use crate::storage::backup::{ArchiveWriter, FORMAT, Manifest, check, header};

@@ -17,7 +17,7 @@ use crate::storage::backup::partial::{PartialManifest, TAIL_BYTES, table_id};
 use crate::storage::backup::{MANIFEST, Manifest, hex, is_data_file};
 
 /// A backup that is being made. While it exists, no other run prunes. Dropping it blocks.
-pub struct BackupRun {
+pub(crate) struct BackupRun {
     pub(super) bucket: Bucket,
     pub(super) name: String,
     /// The backups that existed when it began, the oldest first.
@@ -27,7 +27,7 @@ pub struct BackupRun {
 }
 
 /// A backup that is complete.
-pub struct StoredBackup {
+pub(crate) struct StoredBackup {
     /// What names it in a restore.
     pub url: String,
     /// It has all files.
@@ -51,7 +51,7 @@ impl BackupRun {
     ///
     /// # Errors
     /// If the provider fails.
-    pub fn begin(bucket: Bucket, unix_ms: u64, random: u32) -> Result<Self, BucketError> {
+    pub(crate) fn begin(bucket: Bucket, unix_ms: u64, random: u32) -> Result<Self, BucketError> {
         let name = run_name(unix_ms, random);
         bucket.runtime.block_on(bucket.put_verified(&mark_of(&name), Bytes::from_static(b"\n")))?;
         let mut run = Self { bucket, name, earlier: Vec::new(), known: BTreeMap::new() };
@@ -65,7 +65,7 @@ impl BackupRun {
 
     /// The ids of the tables that the node can omit.
     #[must_use]
-    pub fn known_tables(&self) -> Vec<String> {
+    pub(crate) fn known_tables(&self) -> Vec<String> {
         self.known.keys().cloned().collect()
     }
 
@@ -78,7 +78,7 @@ impl BackupRun {
     ///
     /// # Errors
     /// If the archive is incomplete, the provider fails, or an object is gone.
-    pub fn store(&self, archive: impl Read) -> Result<StoredBackup, BucketError> {
+    pub(crate) fn store(&self, archive: impl Read) -> Result<StoredBackup, BucketError> {
         let mut uploads = Uploads::new();
         let read = self.send_files(archive, &mut uploads);
         // Also if the archive broke off: the running uploads finish tables that the next run can reuse.

@@ -7,7 +7,7 @@ use crate::storage::codec::keys::{EXPIRY, push_name};
 /// Key of the mark that a group has such rows.
 pub const IN_USE: &[u8] = &[0x02];
 /// The first bytes of the rows that are ordered by expiry and contain payloads.
-pub const KINDS: [u8; 2] = [EXPIRY, LARGE_ANSWER];
+pub(crate) const KINDS: [u8; 2] = [EXPIRY, LARGE_ANSWER];
 
 const LARGE_ANSWER: u8 = 0x31;
 const SCRUB_MARK: u8 = 0x32;
@@ -32,13 +32,13 @@ pub fn scrub_mark(at: LogTime) -> Vec<u8> {
 
 /// The range of all scrub marks. It begins where the rows of [`KINDS`] end.
 #[must_use]
-pub fn scrub_marks() -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn scrub_marks() -> (Vec<u8>, Vec<u8>) {
     (vec![SCRUB_MARK], vec![SCRUB_MARK + 1])
 }
 
 /// The range that a scrub mark covers among the rows of one of [`KINDS`]. Neither end is the key of a row.
 #[must_use]
-pub fn marked_range(mark: &[u8], kind: u8) -> Option<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn marked_range(mark: &[u8], kind: u8) -> Option<(Vec<u8>, Vec<u8>)> {
     let from_ms = u64::from_be_bytes(mark.strip_prefix(&[SCRUB_MARK])?.try_into().ok()?);
     Some((start_of(kind, from_ms), start_of(kind, from_ms.saturating_add(SPAN_MS))))
 }

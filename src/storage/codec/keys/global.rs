@@ -96,7 +96,7 @@ pub fn parse_open_task(bytes: &[u8]) -> Option<(LogTime, TaskId)> {
 
 /// The range of the marks of open tasks, the oldest first. `after` is the last task of the previous page.
 #[must_use]
-pub fn open_tasks(after: Option<(LogTime, TaskId)>) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn open_tasks(after: Option<(LogTime, TaskId)>) -> (Vec<u8>, Vec<u8>) {
     let start = after.map_or_else(|| vec![OPEN_TASK], |(at, id)| [open_task(at, id), vec![0]].concat());
     (start, vec![OPEN_TASK + 1])
 }
@@ -109,7 +109,7 @@ pub fn entry(sequence: u64) -> Vec<u8> {
 
 /// The range of ledger entries from a number on.
 #[must_use]
-pub fn entries_from(sequence: u64) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn entries_from(sequence: u64) -> (Vec<u8>, Vec<u8>) {
     (entry(sequence), vec![ENTRY + 1])
 }
 
@@ -130,13 +130,6 @@ pub fn all(kind: GlobalRowKind) -> (Vec<u8>, Vec<u8>) {
         GlobalRowKind::Streams => STREAM,
     };
     (vec![tag], vec![tag + 1])
-}
-
-/// The range of a home's streams.
-#[must_use]
-pub fn streams_of(home: &HomeId) -> (Vec<u8>, Vec<u8>) {
-    let until = |last: u8| [&[STREAM][..], home.as_str().as_bytes(), &[last]].concat();
-    (until(0), until(1))
 }
 
 #[cfg(test)]
@@ -178,9 +171,6 @@ mod tests {
             stream_of("eu-2", 1, "eu", 0),
         ];
         assert!(ids.is_sorted() && ids.iter().map(stream).is_sorted());
-        let (start, end) = streams_of(&region("eu").home());
-        let of_eu = ids.iter().filter(|id| (&start..&end).contains(&&stream(id)));
-        assert_eq!(of_eu.count(), 4);
 
         let found = [(255, 9), (256, 0), (256, 1)].map(|(at, id)| (LogTime::from_unix_ms(at), TaskId([id; 16])));
         let marks = found.map(|(at, id)| open_task(at, id));

@@ -35,7 +35,7 @@ pub fn counts(day: Day, endpoint: Option<&EndpointId>) -> Vec<u8> {
 
 /// The range of all counts of some days.
 #[must_use]
-pub fn counts_of(days: Range<Day>) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn counts_of(days: Range<Day>) -> (Vec<u8>, Vec<u8>) {
     (counts(days.start, None), counts(days.end, None))
 }
 
@@ -59,7 +59,7 @@ pub fn reporter(id: &ReporterId) -> Vec<u8> {
 
 /// The range of all reporters.
 #[must_use]
-pub fn reporters() -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn reporters() -> (Vec<u8>, Vec<u8>) {
     (vec![REPORTER], vec![REPORTER + 1])
 }
 

@@ -23,7 +23,7 @@ const WHAT: &str = "a global command";
 
 /// Encodes a command. The mutations of a `Ship` keep the bytes that their region wrote.
 #[must_use]
-pub fn command_to(command: &GlobalCommand) -> pb::HomeCommand {
+pub(crate) fn command_to(command: &GlobalCommand) -> pb::HomeCommand {
     use pb::home_command::Kind as To;
     let epoch_name = |home: &HomeId, epoch: Epoch| pb::EpochName { home: home.to_string(), epoch: epoch.0 };
     let kind = match command {
@@ -96,7 +96,7 @@ pub fn command_to(command: &GlobalCommand) -> pb::HomeCommand {
 ///
 /// # Errors
 /// If a field is absent or has a value that is never written.
-pub fn command_from(message: pb::HomeCommand) -> Result<GlobalCommand, CodecError> {
+pub(crate) fn command_from(message: pb::HomeCommand) -> Result<GlobalCommand, CodecError> {
     use pb::home_command::Kind as From;
     Ok(match required(message.kind, WHAT, "kind")? {
         From::Adopt(adopt) => GlobalCommand::Adopt(Adopt {

@@ -17,7 +17,7 @@ use crate::storage::codec::record::{endpoint_from, record_key_from};
 use crate::storage::codec::story::{story_from, story_to};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
-pub use command::{command_from, command_to};
+pub(crate) use command::{command_from, command_to};
 pub use conflicts::{decode_entry, decode_task, encode_entry, encode_task};
 pub use storage::{
     decode_group, decode_home, decode_home_consistency, decode_record, decode_stream, encode_group, encode_home,

@@ -10,7 +10,7 @@ use crate::storage::codec::wire::{self, bytes, message, nested, number, present}
 use crate::storage::codec::{FORMAT, pb};
 
 /// Appends an encoded record to `to`.
-pub fn encode_to(record: &Record, to: &mut Vec<u8>) {
+pub(crate) fn encode_to(record: &Record, to: &mut Vec<u8>) {
     to.push(FORMAT);
     bytes(to, 1, record.endpoint.as_str().as_bytes());
     message(to, 2, &terms_to(&record.terms));

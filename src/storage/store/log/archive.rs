@@ -29,7 +29,7 @@ const SUFFIX: &str = ".v1";
 const ROW_BYTES: usize = 12;
 
 /// The archive of one group.
-pub struct LogArchive {
+pub(crate) struct LogArchive {
     directory: PathBuf,
     /// In ascending order. Never locked during I/O.
     files: Mutex<VecDeque<ArchiveFile>>,
@@ -67,20 +67,20 @@ impl LogArchive {
 
     /// The indexes of its entries. `None` if it is empty.
     #[must_use]
-    pub fn indexes(&self) -> Option<Range<u64>> {
+    pub(crate) fn indexes(&self) -> Option<Range<u64>> {
         let files = lock(&self.files);
         Some(files.front()?.indexes.start..files.back()?.indexes.end)
     }
 
     /// The size of its files.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         lock(&self.files).iter().map(|file| file.bytes).sum()
     }
 
     /// The last entry that has to be deleted so that at most `keep` bytes remain.
     #[must_use]
-    pub fn last_beyond(&self, keep: u64) -> Option<u64> {
+    pub(crate) fn last_beyond(&self, keep: u64) -> Option<u64> {
         let mut bytes = 0;
         lock(&self.files).iter().rev().find_map(|file| {
             bytes += file.bytes;
@@ -90,7 +90,7 @@ impl LogArchive {
 
     /// The entries that share a file with this one, and so can only be deleted together with it.
     #[must_use]
-    pub fn neighbours(&self, index: u64) -> Option<Range<u64>> {
+    pub(crate) fn neighbours(&self, index: u64) -> Option<Range<u64>> {
         self.file_of(index).map(|file| file.indexes)
     }
 
@@ -99,7 +99,7 @@ impl LogArchive {
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub fn append(&self, first: u64, entries: &[Vec<u8>]) -> Result<(), StoreError> {
+    pub(crate) fn append(&self, first: u64, entries: &[Vec<u8>]) -> Result<(), StoreError> {
         let (mut content, mut offset) = (Vec::new(), entries.len() * ROW_BYTES);
         for (index, entry) in (first..).zip(entries) {
             content.put_u32(offset as u32);
@@ -130,7 +130,7 @@ impl LogArchive {
     ///
     /// # Errors
     /// If the disk fails or the file is damaged. It is then deleted, so that the next start does without it.
-    pub fn entries(&self, range: Range<u64>) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
+    pub(crate) fn entries(&self, range: Range<u64>) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
         let Some(listed) = self.file_of(range.start) else { return Ok(Vec::new()) };
         let path = self.path_of(&listed);
         let file = File::open(&path).map_err(|error| disk_error(&path, &error))?;
@@ -145,7 +145,7 @@ impl LogArchive {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn delete_through(&self, index: u64) -> Result<(), StoreError> {
+    pub(crate) fn delete_through(&self, index: u64) -> Result<(), StoreError> {
         let oldest = || lock(&self.files).front().filter(|file| file.indexes.end - 1 <= index).cloned();
         while let Some(file) = oldest() {
             let path = self.path_of(&file);

@@ -6,7 +6,7 @@ use crate::base::ids::GroupId;
 
 /// Writes that are synced together. After a crash the log has all of them or none.
 #[derive(Clone, Debug, Default)]
-pub struct LogBatch {
+pub(crate) struct LogBatch {
     pub(super) changes: Vec<(GroupId, Change<Bytes>)>,
 }
 
@@ -31,22 +31,22 @@ pub(super) enum Change<V> {
 
 impl LogBatch {
     /// Puts an entry.
-    pub fn put_entry(&mut self, group: GroupId, index: u64, bytes: impl Into<Bytes>) {
+    pub(crate) fn put_entry(&mut self, group: GroupId, index: u64, bytes: impl Into<Bytes>) {
         self.put(group, Slot::Entry(index), bytes);
     }
 
     /// Puts a group's vote.
-    pub fn put_vote(&mut self, group: GroupId, bytes: Vec<u8>) {
+    pub(crate) fn put_vote(&mut self, group: GroupId, bytes: Vec<u8>) {
         self.put(group, Slot::Vote, bytes);
     }
 
     /// Deletes every entry from an index on.
-    pub fn truncate(&mut self, group: GroupId, from: u64) {
+    pub(crate) fn truncate(&mut self, group: GroupId, from: u64) {
         self.changes.push((group, Change::DeleteFrom(from)));
     }
 
     /// Deletes every entry up to and including an index, and stores the id of the last one.
-    pub fn purge(&mut self, group: GroupId, index: u64, log_id: Vec<u8>) {
+    pub(crate) fn purge(&mut self, group: GroupId, index: u64, log_id: Vec<u8>) {
         self.changes.push((group, Change::DeleteThrough(index)));
         self.put(group, Slot::Purged, log_id);
     }

@@ -22,7 +22,7 @@ const FORMAT: u32 = 1;
 const MARK_BYTES: usize = 32;
 
 /// The marks of all groups.
-pub struct CommitMarks {
+pub(crate) struct CommitMarks {
     file: Option<File>,
     warning: Once,
 }
@@ -35,7 +35,7 @@ impl CommitMarks {
 
     /// The mark of a group, if it has a valid one.
     #[must_use]
-    pub fn get(&self, group: GroupId) -> Option<pb::LogId> {
+    pub(crate) fn get(&self, group: GroupId) -> Option<pb::LogId> {
         let mut mark = [0; MARK_BYTES];
         self.file.as_ref()?.read_exact_at(&mut mark, offset(group)).ok()?;
         let mut fields = mark.get(size_of_val(&FORMAT)..)?;
@@ -44,7 +44,7 @@ impl CommitMarks {
     }
 
     /// Marks an entry as committed, without a sync. The entry itself has to be synced.
-    pub fn set(&self, group: GroupId, id: pb::LogId) {
+    pub(crate) fn set(&self, group: GroupId, id: pb::LogId) {
         self.change(|file| file.write_all_at(&encode(group, id), offset(group)));
     }
 

@@ -74,7 +74,7 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails, or has no room for a copy of the log. The call can be repeated.
-    pub fn migrate_log(&self) -> Result<(), StoreError> {
+    pub(crate) fn migrate_log(&self) -> Result<(), StoreError> {
         self.migrate_log_in_steps(&mut || ())
     }
 
