@@ -32,7 +32,7 @@
 //! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `gate`, `grant`, `recovery`,
 //! `tenant_move`, the queries (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`,
 //! `recent_completions`, `withdrawals`, `cluster_view` (the cached topology), `probes`, `questions`, `look`, `node`,
-//! `session`, `access_token`; and the pure `retry`, `routing` and `silence`.
+//! `session`, `access_token`; and the pure `retry`, `routing`, `silence` and `verdict`.
 
 mod access_token;
 mod builder;
@@ -64,6 +64,7 @@ mod tenant_move;
 #[cfg(feature = "tower")]
 mod traffic;
 mod types;
+mod verdict;
 mod withdrawals;
 
 use std::sync::atomic::AtomicU32;
@@ -362,25 +363,15 @@ impl Client {
     /// # Errors
     /// If no node responds.
     pub async fn lookup(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
-        self.lookup_for(tenant, key, false).await
-    }
-
-    /// The lookup for a new request of the layer waits only briefly for a node that is behind.
-    pub(crate) async fn lookup_for(
-        &self,
-        tenant: &str,
-        key: &str,
-        is_new_request: bool,
-    ) -> Result<Option<v1::Record>, Error> {
         match &self.0.settings.move_to {
-            None => self.lookup_here(tenant, key, is_new_request).await,
+            None => self.lookup_here(tenant, key).await,
             Some(new) => Box::pin(tenant_move::lookup(self, new, tenant, key)).await,
         }
     }
 
-    async fn lookup_here(&self, tenant: &str, key: &str, is_new_request: bool) -> Result<Option<v1::Record>, Error> {
+    async fn lookup_here(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
         let call = Call::Lookup(v1::LookupRequest { tenant: tenant.to_owned(), key: key.to_owned() });
-        let sending = CallOptions { is_new_request, ..CallOptions::on(self.partition(tenant, key)) };
+        let sending = CallOptions::on(self.partition(tenant, key));
         let Answer::Lookup(v1::LookupResponse { record, .. }) = self.call(call, sending).await?.response else {
             return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
         };
@@ -414,33 +405,6 @@ impl Client {
                 return;
             }
             while tasks.join_next().await.is_some() {}
-        }
-    }
-
-    /// Returns whether all nodes understand [`Reserve::partial`], and compare a request with a key that was granted for
-    /// a digest. Nodes of version 0.1 do neither. Calls a node only if the client has no topology yet.
-    ///
-    /// # Errors
-    /// If no node responds.
-    pub async fn supports_partial_requests(&self) -> Result<bool, Error> {
-        self.supports_partial_requests_for(false).await
-    }
-
-    /// If this fails for a request that fails open, the error goes to [`Client::conclude_unsent`].
-    pub(crate) async fn supports_partial_requests_for(&self, fails_open: bool) -> Result<bool, Error> {
-        let known = self.0.view().supports_partial_requests;
-        match known {
-            Some(compares) => Ok(compares),
-            None => Ok(self.topology(fails_open).await?.partial_requests),
-        }
-    }
-
-    /// Ends a Reserve that was not sent, because a call before it has failed.
-    #[cfg(feature = "tower")]
-    pub(crate) async fn conclude_unsent(&self, reserve: Reserve, error: Error) -> Result<ReserveResponse, Error> {
-        match reserve.fails_open && self.0.settings.move_to.is_none() {
-            true => self.pass_gate(&reserve.request, error).await,
-            false => Err(error.without_failing_open()),
         }
     }
 

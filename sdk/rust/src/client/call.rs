@@ -176,14 +176,13 @@ impl Client {
     }
 
     /// Requests the topology with the resends of a call, and updates the view.
-    pub(super) async fn topology(&self, fails_open: bool) -> Result<v1::TopologyResponse, Error> {
+    pub(super) async fn topology(&self) -> Result<v1::TopologyResponse, Error> {
         let send = |Dispatch { picked, patience, .. }| async move {
             let topology = picked.node.topology(patience.limit).await?;
             self.0.view().apply_topology(topology.clone(), picked.far, &self.0.settings);
             Ok(topology)
         };
-        let sending = CallOptions { fails_open, ..CallOptions::default() };
-        Ok(Box::pin(self.send_with_resends(sending, Resending::READ, send, |_| false)).await?.response)
+        Ok(Box::pin(self.send_with_resends(CallOptions::default(), Resending::READ, send, |_| false)).await?.response)
     }
 
     async fn send_with_resends<T, F: Future<Output = Result<T, SendError>>>(

@@ -36,10 +36,6 @@ const NEW_PROBE_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct ClusterView {
     partitions: Option<NonZeroU16>,
-    /// Whether all nodes compare partial requests, and requests with digests; `None` until a node has responded.
-    pub(super) supports_partial_requests: Option<bool>,
-    /// Whether the node of the last topology knows `Peek`; `None` until a node has responded.
-    pub(super) has_peek: Option<bool>,
     members: Vec<Member>,
     /// The leader of each partition; 0 if unknown.
     leaders: Vec<u64>,
@@ -100,8 +96,6 @@ impl ClusterView {
     pub(super) fn new(nodes: Vec<Node>, fallback: Vec<Node>, budget: RetryBudget) -> Self {
         let mut view = Self {
             partitions: None,
-            supports_partial_requests: None,
-            has_peek: None,
             members: Vec::new(),
             leaders: Vec::new(),
             positions: Vec::new(),
@@ -394,9 +388,7 @@ impl ClusterView {
     /// Replaces nodes and leaders by those of a topology response. Nodes that the application configured stay. Of
     /// another region (`far`) only the number of partitions is taken.
     pub(super) fn apply_topology(&mut self, topology: v1::TopologyResponse, far: bool, settings: &Settings) {
-        let v1::TopologyResponse { partitions, nodes, leaders, partial_requests, healthy } = topology;
-        self.has_peek = Some(healthy.is_some());
-        self.supports_partial_requests = Some(partial_requests);
+        let v1::TopologyResponse { partitions, nodes, leaders, .. } = topology;
         let Some(partitions) = u16::try_from(partitions).ok().and_then(NonZeroU16::new) else { return };
         if self.partitions != Some(partitions) {
             self.partitions = Some(partitions);

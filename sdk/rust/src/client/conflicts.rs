@@ -90,7 +90,7 @@ impl Client {
     pub async fn conflicts(&self, tenant: Option<&str>, after: Option<ConflictCursor>) -> Result<ConflictPage, Error> {
         let mut cursor = match after {
             Some(cursor) => cursor,
-            None => ConflictCursor { partitions: self.topology(false).await?.partitions, request: Default::default() },
+            None => ConflictCursor { partitions: self.topology().await?.partitions, request: Default::default() },
         };
         while cursor.request.partition < cursor.partitions {
             let request = &cursor.request;

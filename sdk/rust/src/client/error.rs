@@ -69,11 +69,11 @@ pub struct Error {
     message: String,
     certainty: Certainty,
     retry_after: Option<Duration>,
+    /// False if the store has refused the call, or is overloaded.
     may_be_outage: bool,
     /// Since when the call has been failing, if the gate is to judge it.
     failing_since: Option<Moment>,
-    /// Whether the gate lets the request run; `None` if it has not decided.
-    verdict: Option<bool>,
+    is_gate_open: bool,
 }
 
 impl Error {
@@ -102,17 +102,6 @@ impl Error {
         self.retry_after
     }
 
-    /// False if the store has refused the call, is overloaded, or has shown that the key is in use.
-    #[cfg(feature = "tower")]
-    pub(crate) fn may_be_outage(&self) -> bool {
-        self.may_be_outage
-    }
-
-    /// Marks the error of a call that followed a response for the same request.
-    pub(crate) fn without_failing_open(self) -> Self {
-        Self { may_be_outage: false, failing_since: None, ..self }
-    }
-
     /// Leaves the error of a call that fails open to the gate, unless the store has refused the call or was not asked.
     pub(super) fn for_gate(self, since: Option<Moment>) -> Self {
         let is_trouble = self.code == codes::OVERLOADED
@@ -124,14 +113,14 @@ impl Error {
         self.failing_since
     }
 
-    pub(super) fn with_verdict(self, may_run: bool) -> Self {
-        Self { verdict: Some(may_run), ..self }
+    pub(super) fn with_open_gate(self) -> Self {
+        Self { is_gate_open: true, ..self }
     }
 
-    /// Whether the gate lets the request run without protection; `None` if it has not decided.
+    /// Whether the request of the failed Reserve may run without protection.
     #[cfg(feature = "tower")]
-    pub(crate) fn verdict(&self) -> Option<bool> {
-        self.verdict
+    pub(crate) fn is_gate_open(&self) -> bool {
+        self.is_gate_open
     }
 
     /// The same error, for a call of which another part may have had an effect.
@@ -306,6 +295,11 @@ impl SendError {
         self.code == codes::OVERLOADED
     }
 
+    /// Whether a node has said that it cannot serve the call now, for another reason than load.
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.is_from_node && self.certainty == Certainty::Definite && self.code == "store-unavailable"
+    }
+
     /// Turns the failure of the last send into the error of the call. `earlier` is `Definite` if every send before it
     /// is known to have changed nothing.
     pub(super) fn into_error(self, earlier: Certainty) -> Error {
@@ -326,7 +320,7 @@ impl SendError {
             retry_after: self.retry_after.or(foreign_pause),
             may_be_outage: !is_refused && !is_overloaded,
             failing_since: None,
-            verdict: None,
+            is_gate_open: false,
         }
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use super::Client;
 use super::clock::Moment;
 use super::node::Node;
+use super::verdict::Finding;
 
 /// So many connections have to fail before a look ends early. Behind a balancer, a new one may reach the dead node again.
 const CONNECTIONS: usize = 8;
@@ -21,22 +22,6 @@ const CONNECTIONS: usize = 8;
 const WAITS: u32 = 12;
 /// The pause after a failed connection is this part of a wait. A proxy may be restarting, or limiting a rate.
 const PAUSES_PER_WAIT: u32 = 8;
-
-/// The result of a look. If its connections differ, the later variant counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Finding {
-    /// Nothing listens at the address.
-    Refused,
-    /// Nothing has come from a node.
-    Silent,
-    /// A node has answered that it is cut off, or that its disk hangs.
-    Unhealthy,
-    /// This process lacks files or ports, or a node has refused to answer.
-    Unknown,
-    /// A node has answered that lacks `Peek`.
-    Old,
-    Healthy,
-}
 
 /// When anything last came from a node at an address, on any connection. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +33,7 @@ pub(super) struct Looks(Mutex<LookState>);
 
 #[derive(Debug, Default)]
 struct LookState {
-    running: Option<watch::Receiver<Option<Finding>>>,
+    running: Option<watch::Receiver<Option<EndedLook>>>,
     /// A failing call may end after the running look. Without a renewal, it would get a finding that is seconds old.
     needs_renewal: bool,
     last: Option<EndedLook>,
@@ -93,25 +78,38 @@ impl EndedLook {
         match self.finding {
             Finding::Refused | Finding::Silent => heard_at < Some(self.began),
             Finding::Unhealthy => true,
-            Finding::Unknown | Finding::Old | Finding::Healthy => false,
+            Finding::Unknown | Finding::Healthy => false,
         }
     }
 
     /// An outage stands for as long again as it took to find. Otherwise each request would wait for a look of its own.
-    fn stands(self, heard_at: Option<Moment>, now: Moment) -> bool {
-        self.shows_outage(heard_at) && now.since(self.ended) < self.ended.since(self.began)
+    /// A pause of the process can stretch a look, so it stands for `limit` at most.
+    fn stands(self, heard_at: Option<Moment>, now: Moment, limit: Duration) -> bool {
+        self.shows_outage(heard_at) && now.since(self.ended) < self.ended.since(self.began).min(limit)
+    }
+
+    /// Whether it began before it was needed, and a node has been heard since. Its connection may have hung from a time
+    /// before the store returned.
+    fn is_outdated(self, heard_at: Option<Moment>, needed_at: Moment) -> bool {
+        self.finding <= Finding::Silent && self.began < needed_at && !self.shows_outage(heard_at)
     }
 }
 
 impl Client {
     /// Returns a finding that stands, and renews it in the background. Without one, waits for a look.
     pub(super) async fn finding(&self, node: &Arc<Node>) -> Finding {
-        let last = node.looks.state().last;
-        let mut running = self.start_look(node);
-        if let Some(standing) = last.filter(|last| last.stands(node.heard.at(), Moment::now())) {
-            return standing.finding;
+        let (needed_at, limit) = (Moment::now(), self.0.settings.send_limit());
+        loop {
+            let last = node.looks.state().last;
+            let mut running = self.start_look(node);
+            if let Some(standing) = last.filter(|last| last.stands(node.heard.at(), Moment::now(), limit)) {
+                return standing.finding;
+            }
+            match running.wait_for(Option::is_some).await.ok().and_then(|ended| *ended) {
+                Some(ended) if ended.is_outdated(node.heard.at(), needed_at) => {}
+                ended => return ended.map_or(Finding::Unknown, |ended| ended.finding),
+            }
         }
-        running.wait_for(Option::is_some).await.ok().and_then(|found| *found).unwrap_or(Finding::Unknown)
     }
 
     /// Starts a look whose finding a failing call may need. An address that has answered one is left alone for a time
@@ -130,7 +128,7 @@ impl Client {
         Moment::now().since(look.ended) < self.0.settings.send_limit()
     }
 
-    fn start_look(&self, node: &Arc<Node>) -> watch::Receiver<Option<Finding>> {
+    fn start_look(&self, node: &Arc<Node>) -> watch::Receiver<Option<EndedLook>> {
         let mut state = node.looks.state();
         if let Some(running) = &state.running {
             return running.clone();
@@ -150,7 +148,7 @@ impl Client {
     }
 }
 
-async fn look_and_renew(node: Arc<Node>, mut found: watch::Sender<Option<Finding>>, mut plan: Plan) {
+async fn look_and_renew(node: Arc<Node>, mut found: watch::Sender<Option<EndedLook>>, mut plan: Plan) {
     loop {
         let began = Moment::now();
         let finding = look(|| node.greet(plan.limit), plan).await;
@@ -160,7 +158,7 @@ async fn look_and_renew(node: Arc<Node>, mut found: watch::Sender<Option<Finding
         let (next, running) = watch::channel(None);
         *state = LookState { running: renews.then_some(running), needs_renewal: false, last: Some(last) };
         drop(state);
-        std::mem::replace(&mut found, next).send_replace(Some(finding));
+        std::mem::replace(&mut found, next).send_replace(Some(last));
         if !renews {
             return;
         }
@@ -178,7 +176,7 @@ async fn look<F: Future<Output = Finding>>(greet: impl Fn() -> F, plan: Plan) ->
     loop {
         match select(open.next(), timer.as_mut()).await {
             Either::Left((None, _)) => return best,
-            Either::Left((Some(found @ (Finding::Healthy | Finding::Old)), _)) => return found,
+            Either::Left((Some(Finding::Healthy), _)) => return Finding::Healthy,
             Either::Left((Some(found), _)) => {
                 best = best.max(found);
                 if !open.is_empty() || opened >= connections {
@@ -205,7 +203,7 @@ mod tests {
 
     use tokio::time::Instant;
 
-    use super::Finding::{Healthy, Old, Refused, Silent, Unhealthy, Unknown};
+    use super::Finding::{Healthy, Refused, Silent, Unhealthy, Unknown};
     use super::*;
 
     const NEVER: u64 = 99_000;
@@ -227,7 +225,6 @@ mod tests {
     async fn a_look_tries_further_connections_until_a_node_can_serve() {
         for (name, ways, expected) in [
             ("a healthy node", &[(Healthy, 5)][..], (Healthy, 1, 5)),
-            ("an older node", &[(Old, 5)], (Old, 1, 5)),
             ("a dead node", &[(Refused, 0)], (Refused, 8, 175)),
             ("a proxy that restarts", &[(Refused, 0), (Silent, 0)], (Silent, 8, 175)),
             ("a frozen node", &[(Silent, NEVER)], (Silent, 12, 2_400)),
@@ -255,11 +252,16 @@ mod tests {
     #[test]
     fn silence_stands_for_as_long_as_it_took_unless_a_node_is_heard() {
         let at = |ms| Moment::at(Duration::from_millis(ms));
+        let limit = Duration::from_secs(5);
         let look = |finding| EndedLook { finding, began: at(1_000), ended: at(4_000) };
-        assert!(look(Silent).stands(Some(at(999)), at(6_999)));
-        assert!(!look(Silent).stands(None, at(7_000)));
-        assert!(!look(Silent).stands(Some(at(2_000)), at(4_000)));
-        assert!(look(Unhealthy).stands(Some(at(2_000)), at(4_000)));
-        assert!(!look(Unknown).stands(None, at(4_000)));
+        assert!(look(Silent).stands(Some(at(999)), at(6_999), limit));
+        assert!(!look(Silent).stands(None, at(7_000), limit));
+        assert!(!look(Silent).stands(Some(at(2_000)), at(4_000), limit));
+        assert!(look(Unhealthy).stands(Some(at(2_000)), at(4_000), limit));
+        assert!(!look(Unknown).stands(None, at(4_000), limit));
+        assert!(!look(Silent).stands(None, at(5_000), Duration::from_secs(1)), "a pause has stretched the look");
+        assert!(look(Silent).is_outdated(Some(at(2_000)), at(3_000)));
+        assert!(!look(Silent).is_outdated(Some(at(999)), at(3_000)));
+        assert!(!look(Silent).is_outdated(Some(at(2_000)), at(1_000)), "the gate knows of that node");
     }
 }

@@ -13,8 +13,9 @@ use super::clock::Moment;
 use super::connect_errors::{is_own_error, is_refusal};
 use super::error::{Certainty, SendError, codes};
 use super::load::Patience;
-use super::look::{Finding, Heard, Looks};
+use super::look::{Heard, Looks};
 use super::session::{GrpcClient, Session};
+use super::verdict::Finding;
 use super::{BearerAuth, Settings, Transport};
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
@@ -192,12 +193,11 @@ impl Node {
                 Err(error) if is_own_error(&error, self.endpoint.uri()).await => return Ok(Finding::Unknown),
                 Err(error) => return Err(connect_error(&self.address, &error)),
             };
-            let topology = request_topology(channel.clone()).await.map_err(|status| SendError::from_status(&status));
+            let topology = ReservationsClient::new(channel.clone()).topology(v1::TopologyRequest {}).await;
+            let topology = topology.map_err(|status| SendError::from_status(&status));
             self.note_heard(&topology, None);
-            match topology?.into_inner().healthy {
-                None => return Ok(Finding::Old),
-                Some(false) => return Ok(Finding::Unhealthy),
-                Some(true) => {}
+            if topology?.into_inner().healthy == Some(false) {
+                return Ok(Finding::Unhealthy);
             }
             let mut fresh = self.begin(channel, token_generation).await.ok();
             for slot in &self.slots {
@@ -207,7 +207,13 @@ impl Node {
             Ok(Finding::Healthy)
         };
         with_timeout(limit, greeting).await.unwrap_or_else(|failed| {
-            let is_refused = failed.is_from_node || codes::is_access_denied(&failed.code);
+            // Only the mock in an application's test refuses a request for the topology in this way.
+            if failed.is_unavailable() {
+                return Finding::Unhealthy;
+            }
+            // A proxy that blocks the topology may pass other calls to a healthy store.
+            let is_refused =
+                failed.is_from_node || failed.retry_after.is_none() || codes::is_access_denied(&failed.code);
             if is_refused { Finding::Unknown } else { Finding::Silent }
         })
     }
@@ -346,7 +352,7 @@ impl ConnectionSlot {
 
 async fn request_topology(channel: GrpcChannel) -> Result<tonic::Response<v1::TopologyResponse>, tonic::Status> {
     match ReservationsClient::new(channel).topology(v1::TopologyRequest {}).await {
-        // A node without this call still serves all others.
+        // A proxy that blocks this method may pass all others.
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             Ok(tonic::Response::new(v1::TopologyResponse::default()))
         }

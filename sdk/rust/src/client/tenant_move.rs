@@ -61,21 +61,19 @@ async fn reserve_in_new(new: &MoveTo, reserve: Reserve) -> Result<Outcome, Error
 async fn reserve_in(cluster: &Client, id: u32, reserve: Reserve) -> Result<ReserveResponse, Error> {
     let prefix = [BOTH_CLUSTERS_NONCE, &id.to_be_bytes()].concat();
     // The other cluster may work, and its callers would repeat an unprotected execution without a flag.
-    cluster.reserve_here(Reserve { fails_open: false, ..reserve }, &prefix).await.map_err(Error::without_failing_open)
+    cluster.reserve_here(Reserve { fails_open: false, ..reserve }, &prefix).await
 }
 
 /// Returns the record of the cluster in which the key has come further; the old one's if there is no difference.
 pub(super) async fn lookup(old: &Client, new: &MoveTo, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
-    let both = join(old.lookup_here(tenant, key, false), new.client.lookup_here(tenant, key, false)).await;
+    let (old, new) = join(old.lookup_here(tenant, key), new.client.lookup_here(tenant, key)).await;
     let weight = |record: &v1::Record| match record.state() {
         KeyState::Unspecified | KeyState::Absent | KeyState::Released => 0,
         KeyState::Held | KeyState::Lapsed | KeyState::OutcomeUnknown => 1,
         KeyState::Completed => 2,
     };
-    match both {
-        (Ok(old), Ok(new)) => Ok(new.into_iter().chain(old).max_by_key(weight)),
-        (Err(error), _) | (_, Err(error)) => Err(error.without_failing_open()),
-    }
+    let (old, new) = (old?, new?);
+    Ok(new.into_iter().chain(old).max_by_key(weight))
 }
 
 /// Runs a call on each cluster to its end. If only one fails, its error is indefinite, since the other had its effect.

@@ -124,8 +124,7 @@ impl Reserve {
     }
 
     /// Marks the body of [`Reserve::request`] as the beginning of a longer one. Such a request never equals one that
-    /// was sent whole. Call it after `request`; it does not affect a digest. Nodes of version 0.1 ignore it: see
-    /// [`Client::supports_partial_requests`](super::Client::supports_partial_requests).
+    /// was sent whole. Call it after `request`; it does not affect a digest.
     pub fn partial(mut self) -> Self {
         if let Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Request(request)) }) =
             &mut self.request.fingerprint

@@ -166,7 +166,7 @@ async fn check(client: &Client, reserve: &[u8]) -> Result<KeyState, Error> {
     let reserve = v1::ReserveRequest::decode(reserve).expect("this client has encoded the request");
     let (tenant, key) = (reserve.tenant.clone(), reserve.key.clone());
     // Without the lookup, the resend would make a grant where there is none.
-    let state = client.lookup_here(&tenant, &key, false).await?.map_or(KeyState::Absent, |record| record.state());
+    let state = client.lookup_here(&tenant, &key).await?.map_or(KeyState::Absent, |record| record.state());
     if state == KeyState::Held {
         let options = CallOptions::on(client.partition(&tenant, &key));
         let answer = client.call(Call::Reserve(reserve), options).await?.response;

@@ -28,8 +28,7 @@ const INLINE_BYTES: usize = 64 * 1024;
 /// Where the builder wants requests to be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// In the store, with the credentials that its policy may compare. In the layer if the rules have their own selection,
-    /// or a node is of version 0.1.
+    /// In the store, with the credentials that its policy may compare. In the layer if the rules have their own selection.
     Automatic,
     /// In the store. The beginning of a longer request as under `Automatic`.
     InStore,
@@ -145,22 +144,14 @@ impl ReserveInput {
         let policy = self.policy_for_secrets(endpoint).await;
         let described =
             |reserve| self.compared.describe(reserve, endpoint, policy.as_deref().unwrap_or(&endpoint.rules));
-        let is_for_the_store = self.is_for_the_store(endpoint, fails_open).await;
-        let reserve = match (is_for_the_store != Ok(false)).then(|| described(call())).flatten() {
-            Some(reserve) if is_for_the_store.is_ok() => return client.reserve_with_details(reserve).await,
-            Some(reserve) => reserve,
-            None => call().digest(self.compared.digest(endpoint).await.to_vec()),
-        };
-        if let Err(error) = is_for_the_store {
-            return Box::pin(client.conclude_unsent(reserve, error)).await;
+        if let Some(reserve) = self.is_for_the_store(endpoint).then(|| described(call())).flatten() {
+            return client.reserve_with_details(reserve).await;
         }
+        let reserve = call().digest(self.compared.digest(endpoint).await.to_vec());
         match client.reserve_with_details(reserve).await {
             Err(error) if error.code() == NOT_COMPARABLE => {
-                // The key is in use, so an outage from here on must not execute the request.
-                let is_understood = self.compared.length == ComparedLength::Whole
-                    || client.supports_partial_requests().await.map_err(Error::without_failing_open)?;
-                let reserve = described(self.call(endpoint, wait)).filter(|_| is_understood).ok_or(error)?;
-                client.reserve_with_details(reserve).await.map_err(Error::without_failing_open)
+                // The key is in use, so this call does not fail open.
+                client.reserve_with_details(described(self.call(endpoint, wait)).ok_or(error)?).await
             }
             response => response,
         }
@@ -177,16 +168,11 @@ impl ReserveInput {
     }
 
     /// Returns whether the store should compute the fingerprint.
-    async fn is_for_the_store(&self, endpoint: &Endpoint, fails_open: bool) -> Result<bool, Error> {
+    fn is_for_the_store(&self, endpoint: &Endpoint) -> bool {
         match endpoint.shared.comparison {
-            Comparison::Local => Ok(false),
-            Comparison::InStore if self.compared.length == ComparedLength::Whole => Ok(true),
-            Comparison::InStore | Comparison::Automatic if endpoint.rules.has_own_selection() => Ok(false),
-            // A node of version 0.1 would take the beginning of a request for all of it, and would answer the retry of
-            // a key that was granted for a digest with a mismatch.
-            Comparison::InStore | Comparison::Automatic => {
-                endpoint.shared.client.supports_partial_requests_for(fails_open).await
-            }
+            Comparison::Local => false,
+            Comparison::InStore if self.compared.length == ComparedLength::Whole => true,
+            Comparison::InStore | Comparison::Automatic => !endpoint.rules.has_own_selection(),
         }
     }
 

@@ -26,11 +26,8 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
 use crate::http::{
-    FailMode, REQUEST_SHA256, Refusal, ResponseHeaders, Rules, Status, Stored, Unavailable, decode_envelope, hex,
-    is_unknown_outcome,
+    REQUEST_SHA256, Refusal, ResponseHeaders, Status, Stored, Unavailable, decode_envelope, hex, is_unknown_outcome,
 };
-use crate::keys::IdempotencyKey;
-use crate::proto::v1::KeyState;
 
 /// The result for the caller: the response, the service's error, or the panic of the application.
 pub(super) type CallerResult<R, E> = Result<Result<Response<LayerBody<R>>, E>, Box<dyn Any + Send>>;
@@ -83,18 +80,7 @@ where
         };
         let ReserveResponse { outcome, epoch, .. } = match reserved {
             Ok(response) => response,
-            Err(error) => {
-                let rules = &self.endpoint.rules;
-                let may_run = match error.verdict() {
-                    Some(may_run) => may_run,
-                    // Nodes before 0.9.0 cannot answer the gate.
-                    None if error.code() == codes::OVERLOADED && rules.fail() == FailMode::Open => {
-                        Box::pin(is_unused(&self.endpoint, &self.input.tenant, &self.input.key.key)).await
-                    }
-                    None => fails_open(&error, rules),
-                };
-                return self.handle_store_error(&error, may_run, answer).await;
-            }
+            Err(error) => return self.handle_store_error(&error, answer).await,
         };
         let epoch = epoch.map(|epoch| epoch.to_string());
         if let Outcome::Replay(replay) = &outcome {
@@ -193,18 +179,13 @@ where
     }
 
     /// Handles a failed Reserve call: executes the request unprotected, or refuses it.
-    async fn handle_store_error(
-        mut self,
-        error: &Error,
-        may_run: bool,
-        answer: oneshot::Sender<CallerResult<R, S::Error>>,
-    ) {
+    async fn handle_store_error(mut self, error: &Error, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
         let refusal = refusal_of(error);
         let is_refused = !matches!(refusal, Refusal::StoreUnavailable { .. });
         if !is_refused && answer.is_closed() {
             return self.endpoint.report(Verdict::CallerGone, Some(error));
         }
-        if !may_run {
+        if !error.is_gate_open() {
             return self.refuse(&refusal, Some(error), None, answer);
         }
         self.endpoint.note(|facts| facts.is_unprotected = true);
@@ -356,21 +337,6 @@ pub(super) fn replay_response<R: Body>(
 fn trailer_header(trailers: &HeaderMap) -> Option<HeaderValue> {
     let names: Vec<&str> = trailers.keys().map(HeaderName::as_str).collect();
     HeaderValue::try_from(names.join(", ")).ok().filter(|_| !names.is_empty())
-}
-
-/// An overloaded store may refuse a replay too, so a request fails open only if the store shows its key as unused.
-async fn is_unused(endpoint: &Endpoint, tenant: &str, key: &IdempotencyKey) -> bool {
-    let Ok(record) = endpoint.shared.client.lookup_for(tenant, key.as_str(), true).await else { return false };
-    record.is_none_or(|record| matches!(record.state(), KeyState::Absent | KeyState::Released))
-}
-
-/// Returns whether this error is an outage during which a request is executed.
-fn fails_open(error: &Error, rules: &Rules) -> bool {
-    // If the store rejects the call, it is not unavailable. Failing open would execute every retry, because all of them
-    // are rejected.
-    let is_outage = error.may_be_outage() && matches!(refusal_of(error), Refusal::StoreUnavailable { .. });
-    // The client releases a late grant as unstarted, so the request must not be executed.
-    is_outage && error.code() != codes::GRANT_LATE && rules.fail() == FailMode::Open
 }
 
 /// Converts an error of the store into a refusal. Internal details, such as addresses and settings, are omitted; they

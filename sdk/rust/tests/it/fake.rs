@@ -51,8 +51,10 @@ pub(crate) enum Fault {
     LeaderOverloaded(u64),
     /// Refuses sessions because it is shutting down.
     Closes,
-    /// Refuses calls because no partition is available.
+    /// Refuses calls because no partition is available, and says in its topology that it is unhealthy.
     Unavailable,
+    /// Refuses requests for the topology in that way too, as only the mock in an application's test does.
+    FakesOutage,
     /// Refuses only Complete calls.
     RefusesCompletions,
     /// Refuses envelopes with a body.
@@ -80,6 +82,8 @@ struct World {
     required_token: Option<String>,
     /// The token that a proxy adds to requests without one.
     proxy_token: String,
+    /// The unary methods that a proxy refuses.
+    blocked: &'static [&'static str],
     /// The access token of each call, and of each session that was opened.
     tokens: Vec<String>,
     /// Calls in flight on sessions now, and their maximum so far.
@@ -161,7 +165,7 @@ impl Region {
         (world.start_within_ms, world.lease_ms) = (10_000, 30_000);
         world.topology = v1::TopologyResponse {
             partial_requests: true,
-            healthy: None,
+            healthy: Some(true),
             partitions: 1,
             nodes: (1..)
                 .zip(&nodes)
@@ -193,6 +197,10 @@ impl Region {
         token.clone_into(&mut self.world().proxy_token);
     }
 
+    pub(crate) fn block_in_proxy(&self, methods: &'static [&'static str]) {
+        self.world().blocked = methods;
+    }
+
     pub(crate) fn tokens(&self) -> Vec<String> {
         self.world().tokens.clone()
     }
@@ -204,11 +212,6 @@ impl Region {
 
     pub(crate) fn leader(&self, node: u64) {
         self.world().topology.leaders = vec![node];
-    }
-
-    /// Makes the topology that of nodes of version 0.1.
-    pub(crate) fn downgrade(&self) {
-        self.world().topology.partial_requests = false;
     }
 
     /// Stores this many checkpoints. Later ones get a stale token.
@@ -338,6 +341,10 @@ impl Server {
         if is_valid { Ok(()) } else { Err(failure("unauthenticated", 0, 0)) }
     }
 
+    fn pass_proxy(&self, method: &str) -> Result<(), Status> {
+        if self.region.world().blocked.contains(&method) { Err(Status::unimplemented("no route")) } else { Ok(()) }
+    }
+
     async fn answer(&self, call: Call) -> Result<Answer, NoResponse> {
         self.authenticate().map_err(NoResponse::Failure)?;
         let fault = {
@@ -354,7 +361,7 @@ impl Server {
             Fault::Forbidden => return failure("forbidden", 0, 0),
             Fault::Overloaded => return failure("overloaded", 10, 0),
             Fault::LeaderOverloaded(leader) => return failure("overloaded", 60_000, leader),
-            Fault::Unavailable => return failure("store-unavailable", 100, 0),
+            Fault::Unavailable | Fault::FakesOutage => return failure("store-unavailable", 100, 0),
             Fault::RefusesCompletions if matches!(call, Call::Complete(_)) => {
                 return failure("store-unavailable", 10, 0);
             }
@@ -469,6 +476,7 @@ macro_rules! calls {
         #[tonic::async_trait]
         impl Reservations for Server {
             $(async fn $name(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
+                self.pass_proxy(stringify!($name))?;
                 self.for_request(&request).unary(Call::$variant(request.into_inner()), |answer| match answer {
                     Answer::$variant(answer) => Some(answer),
                     _ => None,
@@ -503,11 +511,17 @@ macro_rules! calls {
                 &self,
                 _: Request<v1::TopologyRequest>,
             ) -> Result<Response<v1::TopologyResponse>, Status> {
+                self.pass_proxy("topology")?;
                 self.region.world().topology_requests += 1;
-                if self.region.world().faults.get(&self.node) == Some(&Fault::Silent) {
+                let fault = self.region.world().faults.get(&self.node).copied();
+                if fault == Some(Fault::Silent) {
                     std::future::pending::<()>().await;
                 }
-                Ok(Response::new(self.region.world().topology.clone()))
+                if fault == Some(Fault::FakesOutage) {
+                    return Err(status(&failure("store-unavailable", 100, 0)));
+                }
+                let healthy = Some(fault != Some(Fault::Unavailable));
+                Ok(Response::new(v1::TopologyResponse { healthy, ..self.region.world().topology.clone() }))
             }
         }
     };
@@ -520,6 +534,7 @@ calls! {
     extend Extend ExtendRequest ExtendResponse;
     checkpoint Checkpoint CheckpointRequest CheckpointResponse;
     lookup Lookup LookupRequest LookupResponse;
+    peek Peek ReserveRequest PeekResponse;
     claim Claim ClaimRequest ClaimResponse;
     resolve Resolve ResolveRequest ResolveResponse;
 }

@@ -4,6 +4,7 @@ mod access;
 mod bodies;
 mod comparison;
 mod executions;
+mod gate;
 mod grpc;
 mod outgoing;
 mod overload;

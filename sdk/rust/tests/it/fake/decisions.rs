@@ -82,7 +82,7 @@ impl World {
                 let outcome = Some(v1::claim_response::Outcome::Claimed(claimed));
                 Answer::Claim(v1::ClaimResponse { outcome, epoch })
             }
-            Call::Peek(_) => unreachable!("the topology of this store says that it lacks Peek"),
+            Call::Peek(request) => Answer::Peek(v1::PeekResponse { outcome: Some(self.peek(&request)), epoch }),
             Call::Resolve(_) => Answer::Resolve(v1::ResolveResponse { outcome: None, epoch }),
         }
     }
@@ -99,6 +99,18 @@ impl World {
             possible_duplicate: false,
             repeated,
             holds: false,
+        }
+    }
+
+    fn peek(&self, request: &v1::ReserveRequest) -> v1::peek_response::Outcome {
+        use v1::peek_response::Outcome;
+        match self.keys.get(&request.key) {
+            Some(Key { envelope: envelope @ Some(_), .. }) => {
+                let fencing = Some(v1::FencingToken { epoch: 3, sequence: 1 });
+                Outcome::Replay(v1::Replay { envelope: envelope.clone(), fencing, ..v1::Replay::default() })
+            }
+            Some(key) if key.held && key.nonce != request.nonce => Outcome::InUse(v1::InUse {}),
+            key => Outcome::Unused(v1::Unused { confirmed: true, healthy: true, released: key.is_some() }),
         }
     }
 

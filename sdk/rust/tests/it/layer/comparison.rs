@@ -1,4 +1,4 @@
-//! What the store gets to compare a request by, for each setting of the layer and each version of the nodes.
+//! What the store gets to compare a request by, for each setting of the layer.
 
 use anyhow::ensure;
 use holdfast_client::client::Client;
@@ -86,36 +86,17 @@ async fn the_store_compares_by_default_and_gets_the_credentials_that_it_may_comp
 }
 
 #[tokio::test]
-async fn nodes_of_version_0_1_get_what_the_layer_of_that_version_sent() -> anyhow::Result<()> {
-    let cases: [(Setting, &str); 2] = [
-        (|builder| builder, "digest, digest"),
-        (Builder::compare_in_store, "whole(x-account authorization cookie), digest"),
-    ];
-    for (setting, expected) in cases {
-        let bench = unconnected(Rules::default(), setting)?;
-        bench.region.downgrade();
-        assert_eq!(sent(&bench).await?, expected);
-    }
-    Ok(())
-}
-
-#[tokio::test]
 async fn the_request_follows_a_digest_that_cannot_be_compared_unless_it_may_not() -> anyhow::Result<()> {
-    let cases: [(Setting, bool, &str); 3] = [
+    let cases: [(Setting, &str); 2] = [
         (
             |builder| builder,
-            false,
             "digest, whole(x-account authorization cookie), digest, partial(x-account authorization cookie)",
         ),
-        (|builder| builder, true, "digest, whole(x-account authorization cookie), digest"),
-        (Builder::compare_locally, false, "digest, digest"),
+        (Builder::compare_locally, "digest, digest"),
     ];
-    for (setting, has_old_nodes, expected) in cases {
+    for (setting, expected) in cases {
         let bench = unconnected(own_selection(), setting)?;
         bench.region.fault(1, Fault::ComparesRequestsOnly);
-        if has_old_nodes {
-            bench.region.downgrade();
-        }
         assert_eq!(sent(&bench).await?, expected);
     }
     let (bench, runs) = (unconnected(Rules::default(), Builder::compare_locally)?, count());
@@ -138,7 +119,7 @@ async fn headers_above_the_limits_of_a_node_are_compared_by_a_digest() -> anyhow
 }
 
 #[tokio::test]
-async fn the_fail_mode_applies_if_the_version_of_the_nodes_cannot_be_read() -> anyhow::Result<()> {
+async fn the_fail_mode_applies_if_no_node_has_ever_answered() -> anyhow::Result<()> {
     for (severity, expected) in [(Severity::High, 503), (Severity::Low, 201)] {
         let mut bench = unconnected(Rules::of(severity), |builder| builder)?;
         bench._nodes.clear();

@@ -19,7 +19,8 @@ async fn an_overload_does_not_fail_open_while_the_key_is_unknown() -> anyhow::Re
     for resend in [Fault::Overloaded, Fault::ResetsConnection, Fault::Unavailable] {
         let bench = Bench::new(Rules::of(Severity::Low)).await?;
         let runs = count();
-        bench.region.next_faults([Fault::Overloaded, resend, Fault::Overloaded, resend]);
+        // Two sends of the Reserve, and the Peek.
+        bench.region.next_faults([Fault::Overloaded, resend, Fault::Overloaded]);
         let refused = bench.send(counting(&runs, 201), post("k", "{}")).await?;
         ensure!(refused.status == 503 && refused.code() == "store-unavailable", "{resend:?}: {}", refused.head());
         ensure!(refused.header("retry-after") == Some("1") && ran(&runs) == 0, "{resend:?}: {}", refused.head());
