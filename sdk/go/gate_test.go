@@ -7,12 +7,14 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"path"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -23,14 +25,16 @@ import (
 
 // scriptedNode is a node whose endpoints fail open.
 type scriptedNode struct {
-	topology *pb.TopologyResponse // Nil: it lacks the method.
+	topology *pb.TopologyResponse // Nil: a proxy blocks the method.
 	// answer gets the number of the session, from 1. A nil answer is not sent, and an error ends the session.
 	answer func(session int32, call *pb.SessionCall) (*pb.SessionAnswer, error)
 	// It counts the sessions, each of which has its own connection.
 	sessions atomic.Int32
 	// While it is set, a proxy refuses every request.
 	isLimited atomic.Bool
-	stop      func()
+	// The node refuses the method with this name as unavailable.
+	unavailable atomic.Value
+	stop        func()
 }
 
 func (n *scriptedNode) serve(_ any, stream grpc.ServerStream) error {
@@ -39,6 +43,9 @@ func (n *scriptedNode) serve(_ any, stream grpc.ServerStream) error {
 		return status.Error(codes.Unavailable, "limited")
 	case strings.HasSuffix(method, "/GetContract"):
 		return stream.SendMsg(&pb.Contract{Stage: "required", Fail: "open"})
+	case n.unavailable.Load() == path.Base(method):
+		problem := &errdetails.ErrorInfo{Domain: "holdfast", Reason: "store-unavailable", Metadata: map[string]string{"definite": "true"}}
+		return check.Must(status.New(codes.Unavailable, "unavailable").WithDetails(problem, &errdetails.RetryInfo{})).Err()
 	case strings.HasSuffix(method, "/Topology") && n.topology != nil:
 		return stream.SendMsg(n.topology)
 	case !strings.HasSuffix(method, "/Session"):
@@ -125,8 +132,7 @@ func TestAfterAFailedReserveTheWordOfANodeDecides(t *testing.T) {
 		"busy":                 {topologyOf(true), "overloaded", peekedUnused(&pb.Unused{Healthy: true}), "503"},
 		"busy and unused":      {topologyOf(true), "overloaded", peekedUnused(&pb.Unused{Confirmed: true}), runs},
 		"stuck":                {topologyOf(false), "overloaded", peekedUnused(&pb.Unused{}), runs},
-		"an older node":        {topologyOf(true), outage, failedAnswer("input-invalid"), runs},
-		"a fake":               {nil, outage, failedAnswer(outage), runs},
+		"a slow connection":    {topologyOf(false), outage, failedAnswer("body-timeout"), "503"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			node := scriptedNode{topology: each.topology, answer: func(_ int32, call *pb.SessionCall) (*pb.SessionAnswer, error) {
@@ -137,6 +143,46 @@ func TestAfterAFailedReserveTheWordOfANodeDecides(t *testing.T) {
 			}}
 			check.Equal(t, verdictOf(node.client(t, Config{Attempts: 1}), Options{}), each.want)
 		})
+	}
+}
+
+func TestACompletedKeyDoesNotRunAgainBehindAProxyThatBlocksPeek(t *testing.T) {
+	for name, each := range map[string]struct {
+		topology *pb.TopologyResponse
+		refusal  error // Nil: the proxy refuses the call, and keeps the session.
+	}{
+		"in the session":           {topologyOf(true), nil},
+		"with the session":         {topologyOf(true), status.Error(codes.PermissionDenied, "no route")},
+		"before an unhealthy node": {topologyOf(false), nil},
+		"and the topology too":     {nil, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var reserves atomic.Int32
+			node := scriptedNode{topology: each.topology, answer: func(_ int32, call *pb.SessionCall) (*pb.SessionAnswer, error) {
+				switch {
+				case call.GetPeek() != nil:
+					return &pb.SessionAnswer{Answer: &pb.SessionAnswer_Failure{Failure: &pb.Failure{Code: "path-unknown", Definite: true}}}, each.refusal
+				case reserves.Add(1) == 1:
+					return replayAnswer(), nil
+				default:
+					return nil, status.Error(codes.Unavailable, "reloaded")
+				}
+			}}
+			client := node.client(t, Config{Attempts: 1})
+			check.Equal(t, verdictOf(client, Options{}), "201 replayed")
+			check.Equal(t, verdictOf(client, Options{}), "503")
+		})
+	}
+}
+
+func TestAFakedOutageOpensTheGateAndANodeThatShutsDownDoesNot(t *testing.T) {
+	for method, want := range map[string]string{"Topology": "200 unprotected", "Session": "503"} {
+		node := scriptedNode{topology: topologyOf(true)}
+		node.answer = func(int32, *pb.SessionCall) (*pb.SessionAnswer, error) {
+			node.unavailable.Store(method)
+			return failedAnswer("store-unavailable"), nil
+		}
+		check.Equal(t, verdictOf(node.client(t, Config{Attempts: 1}), Options{}), want)
 	}
 }
 

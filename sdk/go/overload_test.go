@@ -21,7 +21,7 @@ func postThrough(t *testing.T, answer func(*pb.SessionCall) *pb.SessionAnswer) *
 		case strings.HasSuffix(method, "/GetContract"):
 			return stream.SendMsg(&pb.Contract{Stage: "required", Fail: "open"})
 		case !strings.HasSuffix(method, "/Session"):
-			return stream.SendMsg(&pb.TopologyResponse{Partitions: 1})
+			return stream.SendMsg(topologyOf(false))
 		}
 		stream.SendMsg(&pb.SessionResponse{})
 		for request := new(pb.SessionRequest); stream.RecvMsg(request) == nil; {

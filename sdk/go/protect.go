@@ -2,7 +2,6 @@ package holdfast
 
 import (
 	"context"
-	"errors"
 	"net/http"
 	"strings"
 	"time"
@@ -32,13 +31,7 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 		case code == CodeKeyReused || code == CodeNotComparable || code == CodeOtherCaller:
 			replay, refusal := x.recallRedirect(caller, d.err)
 			return nil, replay, refusal
-		case d.permission == rpc.Closed:
-			return nil, nil, x.refuse(d.err)
-		case d.permission == rpc.Open:
-		// The remaining cases are for failures that the gate has not judged, as with nodes before 0.9.0.
-		case hasCode(d.err, "overloaded") && x.failsOpen() && x.findsKeyUnused():
-			// An overloaded store may refuse a replay too, so only such a request fails open.
-		case !x.failsOpenAfter(d.err):
+		case !d.isGateOpen:
 			return nil, nil, x.refuse(d.err)
 		}
 	}
@@ -61,13 +54,6 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 	execution.request, x.execution = x, execution
 	execution.outer = FromContext(caller)
 	return execution, nil, nil
-}
-
-// findsKeyUnused reports whether the store shows that no attempt has the key, and that none has completed it.
-func (x *exchange) findsKeyUnused() bool {
-	record, err := x.m.client.Lookup(rpc.NewRequest(), x.call.tenant, x.key)
-	state := record.GetState()
-	return errors.Is(err, ErrNotFound) || state == pb.KeyState_KEY_STATE_ABSENT || state == pb.KeyState_KEY_STATE_RELEASED
 }
 
 // replayed reports a replay, and marks its header.

@@ -172,8 +172,8 @@ type decision struct {
 	replay *pb.Replay
 	err    error
 	epoch  string // The value of Holdfast-Epoch.
-	// What the gate has said after err.
-	permission rpc.Permission
+	// The request may run without protection after err.
+	isGateOpen bool
 }
 
 func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
@@ -199,10 +199,10 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	}
 	response := answer.GetReserve()
 	if err != nil && call.passesGate && (isOutage(err) || hasCode(err, "overloaded")) {
-		d.permission, response = c.cluster.Gate(request, failure)
+		d.isGateOpen, response = c.cluster.Gate(request, failure)
 	}
 	if err != nil && response == nil {
-		return decision{err: err, permission: d.permission}
+		return decision{err: err, isGateOpen: d.isGateOpen}
 	}
 	// An outcome such as in_doubt says nothing about an earlier send that was lost.
 	if answer.HasLostSend && call.failsClosed && response.GetGranted() == nil && response.GetReplay() == nil {

@@ -29,8 +29,6 @@ func (r rules) stage() Stage { return cmp.Or(r.Stage, Stage(r.contract.Stage)) }
 
 func (r rules) failsOpen() bool { return r.contract.Fail == "open" && r.stage() != StageStrict }
 
-func (r rules) failsOpenAfter(err error) bool { return r.failsOpen() && isOutage(err) }
-
 // isOutage is false for a store that rejects a call: failing open would execute every retry. It is also false for an
 // overloaded store, which can still show whether a key is in use, and for an answer that is not the store's: a wrong
 // address would switch the protection off for ever.

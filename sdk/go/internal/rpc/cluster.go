@@ -126,7 +126,7 @@ func (c *Cluster) sendLimit() time.Duration { return min(c.config.SendTimeout, c
 // Refresh reads the topology.
 func (c *Cluster) Refresh(ctx context.Context) *Failure {
 	return c.resend(ctx, route{}, func(ctx context.Context, to target) *Failure {
-		topology, failure := c.readTopology(ctx, to)
+		topology, failure := readTopology(ctx, to)
 		if failure == nil {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -137,16 +137,10 @@ func (c *Cluster) Refresh(ctx context.Context) *Failure {
 	})
 }
 
-// readTopology also records whether the node knows Peek.
-func (c *Cluster) readTopology(ctx context.Context, to target) (*pb.TopologyResponse, *Failure) {
+func readTopology(ctx context.Context, to target) (*pb.TopologyResponse, *Failure) {
 	topology := &pb.TopologyResponse{}
 	if failure := to.invoke(ctx, "Reservations/Topology", &pb.TopologyRequest{}, topology); failure != nil {
 		return nil, failure
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.view.peek = hasPeek; topology.Healthy == nil {
-		c.view.peek = lacksPeek
 	}
 	return topology, nil
 }
@@ -183,7 +177,7 @@ func (c *Cluster) startProbes() {
 
 func (c *Cluster) probe(to target) {
 	failure := c.sendOnce(c.ctx, to, probeTimeout, func(ctx context.Context, to target) *Failure {
-		_, failure := c.readTopology(ctx, to)
+		_, failure := readTopology(ctx, to)
 		return failure
 	})
 	// A proxy at a configured address may refuse this method, and pass calls.

@@ -67,7 +67,7 @@ func (c *Cluster) lookEarly(sends int, deadline, since time.Time) {
 	defer c.mu.Unlock()
 	// While any node is heard, the gate will ask that one, and needs no look.
 	isHeard := func(n *node) bool { return n.heardAt.After(since) || time.Since(n.heardAt) < c.view.lateAfter()/2 }
-	if !mayEndSoon || c.view.peek == lacksPeek || slices.ContainsFunc(c.view.callable(), isHeard) {
+	if !mayEndSoon || slices.ContainsFunc(c.view.callable(), isHeard) {
 		return
 	}
 	for _, n := range c.view.callable() {

@@ -54,6 +54,11 @@ func (f *Failure) isTemporary() bool {
 	return f.Retryable || f.IsForeign() || f.Code == "unauthenticated" || f.Code == "forbidden"
 }
 
+// isUnavailable reports whether a node has said that it cannot serve the call now, for another reason than load.
+func (f *Failure) isUnavailable() bool {
+	return f.isFromNode && f.Definite && f.Code == "store-unavailable"
+}
+
 func (f *Failure) isOverload() bool { return f.Code == "overloaded" }
 
 // asOverload returns the same failure, with the load of its node as the cause. The pause is the one that nodes request.

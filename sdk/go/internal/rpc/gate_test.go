@@ -1,13 +1,45 @@
 package rpc
 
 import (
+	"encoding/json"
 	"net"
+	"os"
 	"testing"
 	"time"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/check"
 )
+
+func TestTheGateDecidesAsInTheVectors(t *testing.T) {
+	var vectors struct {
+		Cases []struct {
+			IsOverload   bool `json:"is_overload"`
+			IsHeard      bool `json:"is_heard"`
+			HasWaited    bool `json:"has_waited"`
+			Addresses    int
+			Inquiries    [][2]string
+			Answer, Step string
+		}
+	}
+	check.OK(t, json.Unmarshal(check.Must(os.ReadFile("../../../conformance/vectors/gate.json")), &vectors))
+	findings := map[string]finding{
+		"refused": foundRefused, "silent": foundSilent, "unhealthy": foundUnhealthy, "unknown": foundUnknown, "healthy": foundHealthy,
+	}
+	answers := map[string]peekAnswer{
+		"missing": answerMissing, "in_use": answerInUse, "unused": answerUnused, "unavailable": answerUnavailable,
+		"unused_on_healthy": answerUnusedOnHealthy, "unused_on_unhealthy": answerUnusedOnUnhealthy,
+	}
+	steps := map[step]string{stepAsk: "ask", stepLook: "look", stepWait: "wait", stepOpen: "open", stepClose: "close"}
+	check.Equal(t, len(vectors.Cases) > 0, true)
+	for _, v := range vectors.Cases {
+		f := facts{isOverload: v.IsOverload, isHeard: v.IsHeard, answer: answers[v.Answer], addresses: v.Addresses, hasWaited: v.HasWaited}
+		for _, each := range v.Inquiries {
+			f.inquiries = append(f.inquiries, inquiry{findings[each[0]], answers[each[1]]})
+		}
+		check.Equal(t, []any{v, steps[decide(f)]}, []any{v, v.Step})
+	}
+}
 
 func TestIfNothingListensOnlyAnAnswerOnAnOpenConnectionKeepsTheGateClosed(t *testing.T) {
 	t.Parallel()
@@ -16,11 +48,10 @@ func TestIfNothingListensOnlyAnAnswerOnAnOpenConnectionKeepsTheGateClosed(t *tes
 	defer listener.Close()
 	conn := check.Must(net.Dial("tcp", listener.Addr().String()))
 	defer conn.Close()
-	for hasEnded, want := range map[bool]Permission{true: Open, false: Closed} {
+	for _, hasEnded := range []bool{true, false} {
 		c := check.Must(New(Config{Nodes: []string{conn.LocalAddr().String()}, Attempts: 1, SendTimeout: 3 * time.Second, Timeout: 3 * time.Second}))
 		defer c.Close()
 		c.mu.Lock()
-		c.view.peek = hasPeek
 		s := c.newSessionAt(c.view.nodes[0])
 		c.mu.Unlock()
 		check.Receive(t, s.ctx.Done())
@@ -30,7 +61,7 @@ func TestIfNothingListensOnlyAnAnswerOnAnOpenConnectionKeepsTheGateClosed(t *tes
 		} else {
 			s.onHeard(time.Now()) // A proxy that drains passes a call.
 		}
-		permission, _ := c.Gate(&pb.ReserveRequest{}, failure)
-		check.Equal(t, permission, want)
+		isOpen, _ := c.Gate(&pb.ReserveRequest{}, failure)
+		check.Equal(t, isOpen, hasEnded)
 	}
 }

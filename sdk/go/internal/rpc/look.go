@@ -18,18 +18,6 @@ const (
 	pausesPerWait = 8
 )
 
-// finding is the result of a look. If its connections differ, the greater one counts.
-type finding int
-
-const (
-	foundRefused   finding = iota // Nothing listens at the address.
-	foundSilent                   // Nothing has come from a node.
-	foundUnhealthy                // A node has answered that it is cut off, or that its disk hangs.
-	foundUnknown                  // This process lacks files or ports, or the request was refused.
-	foundOld                      // A node has answered that lacks Peek.
-	foundHealthy
-)
-
 func (f finding) isSilence() bool { return f == foundRefused || f == foundSilent }
 
 // look finds out whether a node can be heard at an address. A failed call does not show that: its connection may be the
@@ -49,8 +37,9 @@ func (l *look) showsOutage(heardAt time.Time) bool {
 }
 
 // stands is true for as long again as it took to find an outage. Otherwise each request would wait for a look of its own.
-func (l *look) stands(heardAt, now time.Time) bool {
-	return l.showsOutage(heardAt) && now.Sub(l.ended) < l.ended.Sub(l.began)
+// A pause of the process can stretch a look, so it stands for limit at most.
+func (l *look) stands(heardAt, now time.Time, limit time.Duration) bool {
+	return l.showsOutage(heardAt) && now.Sub(l.ended) < min(l.ended.Sub(l.began), limit)
 }
 
 func (l *look) endedWithin(d time.Duration) bool { return l != nil && time.Since(l.ended) < d }
@@ -62,7 +51,7 @@ func (c *Cluster) findingAt(ctx context.Context, n *node) finding {
 	defer c.mu.Unlock()
 	for {
 		last, running := n.lastLook, c.startLook(n)
-		if last.stands(n.heardAt, time.Now()) {
+		if last.stands(n.heardAt, time.Now(), c.sendLimit()) {
 			return last.found
 		}
 		c.mu.Unlock()
@@ -118,10 +107,10 @@ func greetInTurn(ctx context.Context, unopened int, limit time.Duration, isOnlyA
 		go func() { results <- greet(ctx) }()
 		return time.After(wait)
 	}
-	for waits, waited := 0, next(); open > 0 && best < foundOld; {
+	for waits, waited := 0, next(); open > 0 && best != foundHealthy; {
 		select {
 		case found := <-results:
-			if best, open = max(best, found), open-1; open == 0 && unopened > 0 && best < foundOld {
+			if best, open = max(best, found), open-1; open == 0 && unopened > 0 && best != foundHealthy {
 				if found != foundUnhealthy {
 					retry.Sleep(ctx, wait/pausesPerWait)
 				}
@@ -151,13 +140,14 @@ func (c *Cluster) greet(ctx context.Context, n *node) finding {
 	if failure := s.admit(ctx); failure != nil {
 		return findingOf(failure)
 	}
-	switch topology, failure := c.readTopology(ctx, target{node: n, session: s}); {
-	// A proxy may refuse this method, and pass calls. So may the fake of an application's test.
-	case failure != nil && failure.IsForeign(), failure == nil && topology.Healthy == nil:
-		return foundOld
+	switch topology, failure := readTopology(ctx, target{node: n, session: s}); {
+	// Only the fake in an application's test refuses a request for the topology in this way. The same refusal of the
+	// session is no outage: it comes from a node that shuts down.
+	case failure != nil && failure.isUnavailable():
+		return foundUnhealthy
 	case failure != nil:
 		return findingOf(failure)
-	case !topology.GetHealthy():
+	case topology.Healthy != nil && !*topology.Healthy:
 		return foundUnhealthy
 	}
 	c.mu.Lock()
@@ -171,14 +161,15 @@ func (c *Cluster) greet(ctx context.Context, n *node) finding {
 	return foundHealthy
 }
 
-// findingOf judges a connection that has brought no topology. A Reserve that is refused does not fail open, so neither
-// does one whose look is refused.
+// findingOf judges a connection that has brought no topology.
 func findingOf(failure *Failure) finding {
-	if failure.causedByProcess || failure.isRefusal() || failure.isOverload() {
+	switch {
+	// A proxy that blocks the topology may pass other calls to a healthy store.
+	case failure.causedByProcess || failure.isFromNode || failure.isRefusal():
 		return foundUnknown
-	}
-	if failure.foundNoListener {
+	case failure.foundNoListener:
 		return foundRefused
+	default:
+		return foundSilent
 	}
-	return foundSilent
 }

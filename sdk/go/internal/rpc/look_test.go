@@ -28,7 +28,6 @@ func TestALookTriesFurtherConnectionsUntilANodeCanServe(t *testing.T) {
 		ms          int64
 	}{
 		"a healthy node":              {[]way{{foundHealthy, 5}}, foundHealthy, 1, 5},
-		"an older node":               {[]way{{foundOld, 5}}, foundOld, 1, 5},
 		"a dead node":                 {[]way{{foundRefused, 0}}, foundRefused, 8, 175},
 		"a proxy that restarts":       {[]way{{foundRefused, 0}, {foundSilent, 0}}, foundSilent, 8, 175},
 		"a frozen node":               {[]way{hangs}, foundSilent, 12, 2400},
@@ -84,9 +83,10 @@ func TestASendThatBeginsDuringALookGetsARenewal(t *testing.T) {
 func TestSilenceStandsForAsLongAsItTookUnlessANodeIsHeard(t *testing.T) {
 	at := time.UnixMilli
 	silent := &look{found: foundSilent, began: at(1000), ended: at(4000)}
-	check.Equal(t, silent.stands(at(999), at(6999)), true)
-	check.Equal(t, silent.stands(at(999), at(7000)), false)
-	check.Equal(t, silent.stands(at(2000), at(4000)), false)
+	check.Equal(t, silent.stands(at(999), at(6999), time.Minute), true)
+	check.Equal(t, silent.stands(at(999), at(7000), time.Minute), false)
+	check.Equal(t, silent.stands(at(2000), at(4000), time.Minute), false)
+	check.Equal(t, silent.stands(at(999), at(5000), time.Second), false) // A pause has stretched the look.
 }
 
 func TestAShortageOfTheProcessIsToldFromAMissingNode(t *testing.T) {

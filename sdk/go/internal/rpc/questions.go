@@ -76,7 +76,7 @@ func (c *Cluster) ask(to target) {
 		// own limit first, so its resend would take a forgotten connection to this node, and wait for a second limit.
 		received := to.session.received.Load()
 		defer time.AfterFunc(probeTimeout/2, func() { c.retireIfSilent(to, received) }).Stop()
-		topology, failure = c.readTopology(ctx, to)
+		topology, failure = readTopology(ctx, to)
 		return failure
 	})
 	c.mu.Lock()

@@ -79,7 +79,6 @@ type view struct {
 	nodes      []*node
 	partitions []partition
 	epochs     map[homePartition]uint64
-	peek       peekSupport
 }
 
 type partition struct{ leader, position uint64 }
