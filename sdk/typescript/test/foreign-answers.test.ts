@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client } from "../src/index.js";
 import { resultOf, SERVICES } from "./services.js";
-import { failureOf, GRANTED, scriptedNode } from "./support.js";
+import { failureOf, GRANTED, scriptedNode, serve } from "./support.js";
 
 const POST = { method: "POST", headers: { "idempotency-key": "k" } };
 const clientOf = (address: string) => new Client({ nodes: [address], backoff: { baseMs: 1, capMs: 1 }, log() {} });
@@ -36,7 +36,7 @@ test("the middleware invites a retry, and does not fail open", async () => {
 });
 
 test("a proxy that cannot reach the store is an outage", async () => {
-  const client = clientOf((await answering(502)).address);
+  const client = clientOf(await serve((_, res) => void res.writeHead(502).end()));
   const address = await SERVICES.express5(client, () => 201, { rules: { fail: "open" }, reportTraffic: false });
   assert.equal(await resultOf(address, POST), "unprotected");
 });

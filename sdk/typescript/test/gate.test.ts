@@ -4,11 +4,16 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import type { ServerResponse } from "node:http";
 import { join } from "node:path";
+import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { idempotency, type WebOptions } from "../src/adapters/web.js";
-import { type Finding, look } from "../src/client/look.js";
+import type { Caller } from "../src/client/caller.js";
+import type { Member } from "../src/client/cluster-view.js";
+import { Looks, look } from "../src/client/look.js";
 import { isOwnError } from "../src/client/own-errors.js";
+import type { Finding } from "../src/client/verdict.js";
 import { Client, type ClientOptions, HoldfastError } from "../src/index.js";
+import { now } from "../src/platform/clock.js";
 import { deferred, within } from "../src/platform/timers.js";
 import {
   atEnd,
@@ -67,6 +72,24 @@ test("while the store can be asked, only an unused key runs", async () => {
   const results = [await post(completed), await post(completed, "[]"), await post(running), await post(randomUUID())];
   assert.deepEqual(results, ["replayed", reused, 503, "unprotected"]);
 });
+
+for (const blocked of [["/v1/peek"], ["/v1/peek", "/v1/topology"]]) {
+  test(`a completed key does not run again behind a proxy that blocks ${blocked.join(" and ")}`, async () => {
+    let isBroken = false;
+    const proxy = await serve(async (req, res) => {
+      const body = await text(req);
+      if (isBroken && blocked.includes(`${req.url}`)) return void res.writeHead(404).end();
+      if (isBroken && req.url === "/v1/reserve") return void res.destroy();
+      const init = body ? { method: "POST", headers: { "content-type": "application/json" }, body } : {};
+      const response = await fetch(`http://${address}${req.url}`, init);
+      res.writeHead(response.status).end(await response.text());
+    });
+    const [post, key] = [serviceOf(await connected({ nodes: [proxy], discover: false })), randomUUID()];
+    assert.equal(await post(key), "executed");
+    isBroken = true;
+    assert.equal(await post(key), 503);
+  });
+}
 
 test("a key that another caller has completed does not run", async () => {
   const network = breakable();
@@ -142,6 +165,18 @@ test("a proxy that refuses a whole look, and passes a later call, is no outage",
   assert.equal(await retry, "replayed");
 });
 
+test("the silence of a look that began before a node was heard does not count", async () => {
+  let topologies = 0;
+  const node = { heardAt: Number.NEGATIVE_INFINITY } as Member;
+  const healthy = { status: 200, message: { partitions: 1, nodes: [], leaders: [null], healthy: true } };
+  const sendOnce = () => (++topologies === 1 ? new Promise(() => {}) : Promise.resolve(healthy));
+  const looks = new Looks({ sendLimitMs: 600, view: { members: () => [node, node] }, sendOnce } as unknown as Caller);
+  looks.startEarly(node, now());
+  node.heardAt = now();
+  await eventually(() => now() > node.heardAt);
+  assert.equal(await looks.finding(node), "healthy");
+});
+
 test("a request runs at once if nothing listens at the address", async () => {
   const network = breakable(() => {
     throw new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } });
@@ -212,19 +247,15 @@ test("a request runs in a user's test that replaces reserve", async (t) => {
 
 type Fake = [healthy: boolean | undefined, peek: (call: Received) => unknown];
 for (const [name, nodes, expected] of [
-  ["a node without Peek is not asked", [[undefined, () => assert.fail()]], "unprotected"],
   [
-    "a proxy that refuses Peek counts as such a node",
-    [[true, ({ res }) => void res.writeHead(404).end()]],
-    "unprotected",
-  ],
-  [
-    "so does its 503 before a node that is cut off",
+    "a proxy's 503 before a node that is cut off runs nothing",
     [[false, ({ res }) => void res.writeHead(503).end()]],
-    "unprotected",
+    503,
   ],
-  ["and its own 200 there", [[false, () => ({ status: "ok" })]], "unprotected"],
-  ["before a healthy node its 503 runs nothing", [[true, ({ res }) => void res.writeHead(503).end()]], 503],
+  ["nor does its own 200 there", [[false, () => ({ status: "ok" })]], 503],
+  ["nor does its 503 before a healthy node", [[true, ({ res }) => void res.writeHead(503).end()]], 503],
+  ["nor does a body that came too late", [[false, ({ res }) => problem(res, "body-timeout")]], 503],
+  ["a node that does not say that it is unhealthy counts as healthy", [[undefined, unavailable]], 503],
   ["nor does a Peek that is cut", [[false, ({ res }) => void res.destroy()]], 503],
   ["the word of a node that is cut off counts", [[false, () => UNUSED]], "unprotected"],
   ["so does its failure", [[false, unavailable]], "unprotected"],
@@ -313,7 +344,7 @@ for (const [name, ids, healthy, expected] of [
 test("a look tries further connections until a node can serve, and outlasts a pause of the process", async () => {
   const block = () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 200);
   const cases: [(Finding | (() => void))[], Finding, number][] = [
-    [["old"], "old", 1],
+    [["healthy"], "healthy", 1],
     [["silent"], "silent", 8],
     [["refused"], "refused", 8],
     [["refused", "silent"], "silent", 8],

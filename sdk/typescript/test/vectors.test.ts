@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Grant } from "../src/client/grant.js";
+import { decide } from "../src/client/verdict.js";
 import { Execution } from "../src/execution.js";
 import { admit, readKey } from "../src/http/admission.js";
 import { callerDigest, credentialsOf, hostNameOf, kindOfHeader } from "../src/http/caller.js";
@@ -263,4 +264,20 @@ test("sagas", async () => {
     );
     assert.equal(execution.chosen?.disposition, vector.disposition);
   });
+});
+
+test("the steps of the gate", () => {
+  const { cases } = vectors("gate");
+  assert.ok(cases.length > 0);
+  for (const each of cases) {
+    const step = decide({
+      isOverload: each.is_overload,
+      isHeard: each.is_heard,
+      answer: each.answer ?? undefined,
+      addresses: each.addresses,
+      inquiries: each.inquiries.map(([finding, answer]: Json) => ({ finding, answer })),
+      hasWaited: each.has_waited,
+    });
+    assert.equal(step, each.step, JSON.stringify(each));
+  }
 });

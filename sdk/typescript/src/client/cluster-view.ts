@@ -51,14 +51,11 @@ export interface Topology {
   partitions: number;
   nodes: { node_id: number; address: string }[];
   leaders: (number | null)[];
-  /** Nodes before 0.9.0 lack it, and Peek. */
   healthy?: boolean;
 }
 
 export class ClusterView {
   readonly watcher: Watcher = new Watcher();
-  /** Whether the last topology was from a node that has Peek; `undefined` before the first. */
-  hasPeek: boolean | undefined;
   readonly #settings: Pick<Settings, "scheme" | "discover">;
   #members: Member[];
   #partitions: number | undefined;

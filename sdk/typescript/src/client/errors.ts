@@ -87,7 +87,7 @@ export function isFromNode({ unresponsive, code }: SendFailure): boolean {
 
 /** Whether a node says that it has done nothing because it cannot work now, and not because of its load. */
 export function isUnavailable(failure: SendFailure): boolean {
-  return isFromNode(failure) && failure.definite && failure.retryAfterMs !== undefined && failure.code !== "overloaded";
+  return isFromNode(failure) && failure.definite && failure.code === "store-unavailable";
 }
 
 export const UNKNOWN_ANSWER: Failure = {

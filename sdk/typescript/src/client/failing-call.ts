@@ -45,7 +45,7 @@ export class FailingCall {
     const at = now();
     const mayEndSoon =
       resends + 1 >= settings.attempts || deadline - at <= 2 * sendLimitMs || !budget.holds(callsThatFailOpen, at);
-    if (view.hasPeek === false || !mayEndSoon) return;
+    if (!mayEndSoon) return;
     // While any node is heard, the gate will ask that one, and needs no look.
     const quietSince = Math.min(this.since, at - view.watcher.lateAfterMs / 2);
     if (view.members().some(({ heardAt }) => heardAt >= quietSince)) return;

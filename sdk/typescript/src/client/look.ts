@@ -5,10 +5,11 @@ import { now } from "../platform/clock.js";
 import { afterReads, afterRealLimit, afterRealTime } from "../platform/timers.js";
 import type { Caller } from "./caller.js";
 import { isTopology, type Member } from "./cluster-view.js";
-import { isAccessDenied, isUnavailable, type SendFailure } from "./errors.js";
+import { isAccessDenied, isFromNode, isUnavailable, type SendFailure } from "./errors.js";
 import { isOwnError, isRefusedConnection, watchThreadPool } from "./own-errors.js";
 import { TOPOLOGY } from "./questions.js";
 import type { Received } from "./transport.js";
+import { FINDINGS, type Finding } from "./verdict.js";
 
 /** So many connections have to fail before a look ends early. Behind a balancer, each may reach the dead node again. */
 const CONNECTIONS = 8;
@@ -21,14 +22,6 @@ const WAITS = 12;
 const PAUSES_PER_WAIT = 8;
 /** A request that waits for a look has a timer of its own. Without one, a script must be able to exit. */
 const IN_BACKGROUND = { keepsAlive: false };
-
-/**
- * `refused`: nothing listens at the address. `unhealthy`: a node is cut off, or its disk hangs. `unknown`: this process
- * lacks files, ports or threads, or a node refuses to answer. `old`: a node lacks Peek. If the connections of a look
- * differ, the later finding counts.
- */
-const FINDINGS = ["refused", "silent", "unhealthy", "unknown", "old", "healthy"] as const;
-export type Finding = (typeof FINDINGS)[number];
 
 interface State {
   running?: { finding: Promise<Finding>; began: number } | undefined;
@@ -47,15 +40,19 @@ export class Looks {
 
   /**
    * An outage stands for as long again as it took to find, and is renewed meanwhile. Otherwise each request would wait
-   * for a look of its own.
+   * for a look of its own. A pause of the process can stretch a look, so it stands for a time limit at most.
    */
   async finding(node: Member): Promise<Finding> {
-    const { last } = this.#stateOf(node);
+    const [state, neededAt, last] = [this.#stateOf(node), now(), this.#recent(node)];
     const running = this.#start(node);
-    if (last && showsOutage(last, node) && now() - last.ended < last.ended - last.began) return last.finding;
-    return new Promise((resolve) => {
+    if (last && showsOutage(last, node) && neededAt - last.ended < last.ended - last.began) return last.finding;
+    const began = state.running?.began ?? neededAt;
+    const finding = await new Promise<Finding>((resolve) => {
       void running.then(resolve).then(afterRealLimit(this.#lostAfterMs, () => resolve("unknown")));
     });
+    // The connection of an earlier look may have hung from a time before the store returned.
+    const isOutdated = isSilence(finding) && began < neededAt && node.heardAt >= began;
+    return isOutdated ? this.finding(node) : finding;
   }
 
   /**
@@ -80,7 +77,7 @@ export class Looks {
     if (state.running && began < state.running.began + this.#lostAfterMs) return state.running.finding;
     const { sendLimitMs, view } = this.#caller;
     const greet = async (signal: AbortSignal) =>
-      findingOf(await this.#caller.sendOnce(node, { ...TOPOLOGY, isLook: true, signal }, sendLimitMs), view.hasPeek);
+      findingOf(await this.#caller.sendOnce(node, { ...TOPOLOGY, isLook: true, signal }, sendLimitMs));
     const connections = recent && showsOutage(recent, node) ? 1 : CONNECTIONS;
     const isPoolFull = watchThreadPool(sendLimitMs / WAITS);
     const finding = look(greet, connections, sendLimitMs, view.members().length === 1).then((seen) => {
@@ -133,7 +130,7 @@ export function look(
       if (connection.signal.aborted) return;
       open.delete(connection);
       if (FINDINGS.indexOf(found) > FINDINGS.indexOf(best)) best = found;
-      if (found === "healthy" || found === "old") return end();
+      if (found === "healthy") return end();
       if (open.size > 0) return;
       if (opened >= connections) return end();
       cancelTimer();
@@ -157,20 +154,24 @@ export function look(
   });
 }
 
-function findingOf(result: Received | SendFailure, hasPeek: boolean | undefined): Finding {
+function findingOf(result: Received | SendFailure): Finding {
   if ("status" in result) {
     if (!isTopology(result.message)) return "silent";
-    const { healthy } = result.message;
-    return healthy === undefined ? "old" : healthy ? "healthy" : "unhealthy";
+    return result.message.healthy === false ? "unhealthy" : "healthy";
   }
-  const isRefused = isAccessDenied(result) || /^(overloaded|client-overloaded|client-closed)$/.test(result.code);
+  // Only the mock in an application's test refuses a request for the topology in this way.
+  if (isUnavailable(result)) return "unhealthy";
+  // A proxy that blocks the topology may pass other calls to a healthy store.
+  const isRefused = isFromNode(result) || (result.definite && !result.unresponsive) || isAccessDenied(result);
   if (isRefused || isOwnError(result.cause)) return "unknown";
-  if (isRefusedConnection(result.cause)) return "refused";
-  // An application's test may answer every request in this way, after it has used a real node.
-  return hasPeek && isUnavailable(result) ? "unhealthy" : "silent";
+  return isRefusedConnection(result.cause) ? "refused" : "silent";
+}
+
+function isSilence(finding: Finding): boolean {
+  return finding === "silent" || finding === "refused";
 }
 
 /** Whether a look has found an outage, and nothing has contradicted that. */
 function showsOutage({ finding, began }: NonNullable<State["last"]>, node: Member): boolean {
-  return finding === "unhealthy" || ((finding === "silent" || finding === "refused") && node.heardAt < began);
+  return finding === "unhealthy" || (isSilence(finding) && node.heardAt < began);
 }

@@ -218,7 +218,6 @@ export class Sender {
     const failure = isOutcome ? undefined : failureOfResponse(status, message, header);
     const at = now();
     if (failure?.code !== "status-foreign") node.heardAt = at;
-    if (call.isQuestion && !failure && isTopology(message)) this.#view.hasPeek = message.healthy !== undefined;
     // A node whose disk hangs answers every Peek. As work, that would draw calls to it, and make its timeouts overloads.
     const isWork = failure ? failure.code === "overloaded" || failure.code === "key-unknown" : !call.isPeek;
     if (call.route && isWork) {
@@ -268,7 +267,7 @@ function transportOf(options: ClientOptions, settings: Settings): Transport {
  * as good, and a node that recovers from a stall has little time for the handshakes that would replace them.
  */
 function fateOfLook({ isDirect }: Member, message: unknown): FateOfLook {
-  if (!isTopology(message) || message.healthy !== true) return "closes";
+  if (!isTopology(message) || message.healthy === false) return "closes";
   return isDirect ? "joins" : "replaces";
 }
 

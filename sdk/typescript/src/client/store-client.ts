@@ -138,15 +138,14 @@ export class StoreClient {
 
   /** Returns the record of a key, or `undefined` if there is none. */
   async lookup(tenant: string, key: string): Promise<types.KeyRecord | undefined> {
-    return this.#lookup(tenant, key, false);
-  }
-
-  /** @internal Whether the store shows that no attempt has run or is running; false if it does not answer. */
-  showsUnused(tenant: string, key: string): Promise<boolean> {
-    return this.#lookup(tenant, key, true).then(
-      (record) => !record || ["absent", "released"].includes(record.state),
-      () => false,
-    );
+    const path = `/v1/keys/${encodeURIComponent(tenant)}/${encodeURIComponent(key)}`;
+    try {
+      const call = { route: { tenant, key }, request: () => ({ path }), mayMove: true };
+      return wire.record((await this.#caller.call(call)).message);
+    } catch (error) {
+      if (error instanceof HoldfastError && error.code === "key-unknown") return undefined;
+      throw error;
+    }
   }
 
   /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
@@ -238,17 +237,6 @@ export class StoreClient {
   /** @internal Whether every node has failed, and none has responded since. */
   get isInOutage(): boolean {
     return !this.#caller.view.hasUntried(new Set());
-  }
-
-  async #lookup(tenant: string, key: string, isNewRequest: boolean): Promise<types.KeyRecord | undefined> {
-    const path = `/v1/keys/${encodeURIComponent(tenant)}/${encodeURIComponent(key)}`;
-    try {
-      const call = { route: { tenant, key }, request: () => ({ path }), mayMove: true, isNewRequest };
-      return wire.record((await this.#caller.call(call)).message);
-    } catch (error) {
-      if (error instanceof HoldfastError && error.code === "key-unknown") return undefined;
-      throw error;
-    }
   }
 
   /** What all sends of a Reserve have in common. */

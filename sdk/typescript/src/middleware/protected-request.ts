@@ -2,7 +2,7 @@
 // the grant is started.
 
 import { HoldfastError } from "../client/errors.js";
-import { mayRunAfter, reachesGate } from "../client/gate.js";
+import { mayRunAfter } from "../client/gate.js";
 import type { Grant } from "../client/grant.js";
 import { Keepalive } from "../client/lease.js";
 import type { Outcome } from "../client/store-client.js";
@@ -88,24 +88,12 @@ export class ProtectedRequest {
   async #withoutStore(error: HoldfastError): Promise<void> {
     const context = this.#context;
     const refusal = refusalOfError(error);
-    const mayRun = context.rules.fail === "open" && (await this.#mayRunAfter(error));
+    const mayRun = context.rules.fail === "open" && mayRunAfter(error);
     if (!mayRun || this.#isAbandoned) return context.refuse(refusal, error);
     if (context.exchange.isCallerGone()) return context.refuse(refusal, error, "caller-gone");
     const response = await context.exchange.execute(undefined);
     context.report("unprotected", error);
     context.detach(response?.forward(context.marks({ status: "unprotected" })));
-  }
-
-  async #mayRunAfter(error: HoldfastError): Promise<boolean> {
-    // A store that rejects the call is not unavailable: failing open would execute every retry.
-    if (!reachesGate(error)) return false;
-    const mayRun = mayRunAfter(error);
-    if (mayRun !== undefined) return mayRun;
-    // Nodes before 0.9.0 cannot answer the gate, so the error decides.
-    if (error.code !== "overloaded") return true;
-    // An overloaded store may refuse a replay too, so it has to show that the key is unused.
-    const { tenant, key } = this.#reserve;
-    return this.#context.shared.client.showsUnused(tenant, key);
   }
 
   async #execute(grant: Grant): Promise<void> {
