@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 import support
@@ -20,9 +20,10 @@ from support import LIMIT, Received, Response
 
 import holdfast_client as hf
 from holdfast_client import StoreError, asgi, wsgi
-from holdfast_client._core.gate import Gate, Verdict
-from holdfast_client._core.look import Finding, Look, Looks
+from holdfast_client._core.gate import Gate
+from holdfast_client._core.look import Look, Looks
 from holdfast_client._core.runtime import NodeError, RefusedError, Reply, Send, run_blocking
+from holdfast_client._core.verdict import Finding
 from holdfast_client._core.view import Node
 from holdfast_client._io.connections import Network
 from holdfast_client._io.tasks import TaskRuntime
@@ -34,6 +35,7 @@ NO_BUDGET = hf.RetryPolicy(budget_share=0, budget_per_second=0)
 # The pause is longer than the deadline, so the call ends at once.
 UNAVAILABLE: Response = 503, {}, problem("store-unavailable", retry_after_ms=60_000).body
 OVERLOADED: Response = 429, {}, problem("overloaded", retry_after_ms=60_000).body
+TOO_SLOW: Response = 408, {}, problem("body-timeout", retry_after_ms=1).body
 IN_USE: Response = 200, {}, reply({"outcome": "in_use"}).body
 NOT_FOUND: Response = 404, {}, b""
 DOWN: Response = 503, {}, b"down"
@@ -127,6 +129,18 @@ def test_only_an_unused_key_runs_while_a_node_answers(adapter: str, store: str) 
     assert len(service.executions) == 2
 
 
+@pytest.mark.parametrize("blocked", [["/v1/peek"], ["/v1/peek", "/v1/topology"]])
+@KINDS
+def test_a_completed_key_does_not_run_again_behind_a_proxy_that_blocks_peek(
+    kind: str, blocked: list[str], store: str
+) -> None:
+    faults: dict[str, Response | None] = {}
+    with proxy(store, faults) as address, contextlib.closing(Shop(kind, address, retry=NO_BUDGET)) as shop:
+        assert shop.post("k") == ["executed"]
+        faults |= {"/v1/reserve": None, **dict.fromkeys(blocked, NOT_FOUND)}
+        assert (shop.post("k"), shop.runs) == (["503"], 1)
+
+
 @pytest.mark.parametrize(
     ("reserve", "health", "peek", "end"),
     [
@@ -139,13 +153,14 @@ def test_only_an_unused_key_runs_while_a_node_answers(adapter: str, store: str) 
         (None, False, unused(), "unprotected"),
         (None, False, UNAVAILABLE, "unprotected"),
         (None, False, OVERLOADED, "503"),
-        (None, True, NOT_FOUND, "unprotected"),
-        # A proxy passes only the paths of older versions.
-        (None, False, DOWN, "unprotected"),
-        (None, False, PAGE, "unprotected"),
+        (None, False, TOO_SLOW, "503"),
+        # A proxy answers in the node's place.
+        (None, False, NOT_FOUND, "503"),
+        (None, False, DOWN, "503"),
+        (None, False, PAGE, "503"),
         (None, False, None, "503"),
         (None, True, DOWN, "503"),
-        (None, None, None, "unprotected"),
+        (None, None, UNAVAILABLE, "503"),
         (OVERLOADED, True, unused(confirmed=True, healthy=True), "unprotected"),
         (OVERLOADED, True, unused(healthy=True), "503"),
         (OVERLOADED, True, unused(), "503"),
@@ -162,15 +177,13 @@ def test_whose_word_counts(
         assert shop.post("k") == [end]
 
 
-@pytest.mark.parametrize("answer", [UNAVAILABLE, (503, {}, b"down"), None, "dead", "frozen", "mocked"])
+@pytest.mark.parametrize("answer", [UNAVAILABLE, (503, {}, b"down"), None, "dead", "frozen"])
 @KINDS
 def test_a_request_runs_in_an_outage_and_in_the_mock_of_one(kind: str, answer: Any) -> None:
     with support.server(lambda _: answer) as mock, socket.create_server(("127.0.0.1", 0)) as frozen:
         ports = {"dead": support.free_port(), "frozen": frozen.getsockname()[1]}
         address = f"localhost:{ports[answer]}" if answer in ("dead", "frozen") else mock
         with contextlib.closing(Shop(kind, address, retry=NO_BUDGET, attempt_timeout=0.1)) as shop:
-            if answer == "mocked":
-                shop.client._store.reserve_in_place = AsyncMock(side_effect=StoreError("unreachable", "", True, 0))
             assert shop.post("a", "b") == ["unprotected"] * 2
 
 
@@ -184,16 +197,16 @@ def test_an_outage_may_be_mocked_after_real_calls(answer: Response, end: str, st
 
 
 @pytest.mark.parametrize(
-    ("failure", "heard_ago", "is_heard_later", "wait", "verdict"),
+    ("failure", "heard_ago", "is_heard_later", "wait", "is_open"),
     [
-        (NodeError, 1, True, 2, Verdict.CLOSED),
-        (NodeError, 1, False, 2, Verdict.SILENT),
-        (NodeError, 3, False, 0, Verdict.SILENT),
-        (RefusedError, 1, False, 0, Verdict.SILENT),
+        (NodeError, 1, True, 2, False),
+        (NodeError, 1, False, 2, True),
+        (NodeError, 3, False, 0, True),
+        (RefusedError, 1, False, 0, True),
     ],
 )
 def test_silence_has_to_last_for_a_time_limit_unless_nothing_listens(
-    failure: type[NodeError], heard_ago: float, is_heard_later: bool, wait: float, verdict: Verdict
+    failure: type[NodeError], heard_ago: float, is_heard_later: bool, wait: float, is_open: bool
 ) -> None:
     class Limited(Simulation):
         async def send(self, send: Send) -> Reply:
@@ -211,9 +224,20 @@ def test_silence_has_to_last_for_a_time_limit_unless_nothing_listens(
     simulation = Limited(in_turn())
     caller, trail = simulation.store.caller, Mock(body={"tenant": "shop", "key": "k"}, failing_since=simulation.time)
     (node,) = caller.view.nodes()
-    caller.view.has_peek, node.heard_at = True, simulation.time - heard_ago
-    assert run_blocking(Gate(caller, trail, is_overloaded=False).judge()) is verdict
+    node.heard_at = simulation.time - heard_ago
+    assert run_blocking(Gate(caller, trail, is_overload=False).judge()) is is_open
     assert (sum(simulation.pauses), len(simulation.sends)) == (wait, is_heard_later)
+
+
+def test_a_look_that_began_before_a_node_was_heard_does_not_open_the_gate() -> None:
+    simulation = Simulation(in_turn(reply({"outcome": "in_use"})))
+    caller, trail = simulation.store.caller, Mock(body={"tenant": "shop", "key": "k"}, failing_since=simulation.time)
+    (node,) = caller.view.nodes()
+    hung, node.heard_at = Look(simulation.time - 2), simulation.time - 1
+    hung.finding, hung.is_over = Finding.SILENT, True
+    find, earlier = caller.looks.find, [hung]
+    caller.looks.find = lambda node: earlier.pop() if earlier else find(node)
+    assert run_blocking(Gate(caller, trail, is_overload=False).judge()) is False
 
 
 @KINDS

@@ -54,7 +54,7 @@ def test_refused_reserves_have_a_budget_and_leave_that_of_completions() -> None:
 @pytest.mark.parametrize("adapter", ADAPTERS)
 def test_an_overload_does_not_fail_open_while_the_key_is_unknown(adapter: str, store: str) -> None:
     def refuse_keys(received: support.Received) -> support.Response | None:
-        if not received.target.startswith(("/v1/reserve", "/v1/keys/")):
+        if not received.target.startswith(("/v1/reserve", "/v1/peek")):
             return support.forward(store, received)
         return 429, {}, problem("overloaded", retry_after_ms=60_000).body
 

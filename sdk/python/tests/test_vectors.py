@@ -13,6 +13,7 @@ from support import PACKAGE
 
 import holdfast_client as hf
 from holdfast_client import keys
+from holdfast_client._core.verdict import Facts, Finding, Inquiry, PeekAnswer, decide
 from holdfast_client._http import admission, callers, envelopes, grpc_web, problems
 from holdfast_client._http.rules import UNKNOWN_CONTRACT, EffectiveRules
 from holdfast_client._saga.attempt import as_async
@@ -310,3 +311,16 @@ def test_sagas(case: Json, kind: str) -> None:
     assert normalized(response) == hf.Envelope(
         expected["status"], expected["body"].encode(), lines(expected["headers"])
     )
+
+
+@each("gate", "cases")
+def test_the_steps_of_the_gate(case: Json) -> None:
+    facts = Facts(
+        is_overload=case["is_overload"],
+        is_heard=case["is_heard"],
+        answer=case["answer"] and PeekAnswer[case["answer"].upper()],
+        addresses=case["addresses"],
+        inquiries=[Inquiry(Finding[found.upper()], PeekAnswer[said.upper()]) for found, said in case["inquiries"]],
+        has_waited=case["has_waited"],
+    )
+    assert decide(facts).name.lower() == case["step"]

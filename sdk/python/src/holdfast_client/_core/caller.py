@@ -221,7 +221,7 @@ class Caller:
             # A node that is down must not turn refused credentials into an outage, which may fail open.
             if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
-            # Nor an overload: after an outage, a request runs without a word from nodes that lack Peek.
+            # The overload is the cause, whatever has become of the resend.
             elif overload and failed.retry_after is not None and not failed.is_access_denied:
                 failed = overload
                 message = overload.message
@@ -240,7 +240,7 @@ class Caller:
             try:
                 reply = await self._send_upkeep(node, Call("/v1/topology"), self.settings.attempt_timeout)
                 view.learn(node, reply.headers)
-                view.apply_topology(node, *self._decode(node, reply, self._read_topology))
+                view.apply_topology(node, *self._decode(node, reply, wire.topology))
                 self._start_probes()
                 return view.end_refresh(self.runtime.now(), has_succeeded=True)
             except StoreError as error:
@@ -277,22 +277,12 @@ class Caller:
             raise self._failure(node, reply)
         return reply
 
-    async def _ask_health(self, node: Node, watch: Watch[Any]) -> bool | None:
+    async def _ask_health(self, node: Node, watch: Watch[Any]) -> bool:
         send = self._prepare(Call("/v1/topology"), node, None, 0.0, self.settings.time_limit, watch)
         reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True, needs_new_connection=True))
         if reply.status != 200:
-            failed = self._failure(node, reply)
-            # The tests of applications fake an outage like that, after real calls.
-            if self.view.has_peek and wire.is_unavailable(failed) and not failed.is_access_denied:
-                return False
-            raise failed
-        is_healthy = self._decode(node, reply, wire.health)
-        self.view.has_peek = is_healthy is not None
-        return is_healthy
-
-    def _read_topology(self, answer: wire.Json) -> tuple[int, list[str], list[str]]:
-        self.view.has_peek = wire.health(answer) is not None
-        return wire.topology(answer)
+            raise self._failure(node, reply)
+        return self._decode(node, reply, wire.health)
 
     def _decode(self, node: Node, reply: Reply, decode: Callable[[wire.Json], T]) -> T:
         try:
@@ -319,7 +309,7 @@ class Caller:
             or view.resends_left(now) < len(looks.reserves)
         )
         # A Reserve is regional once it has met an overload.
-        if not (may_end_soon and view.has_peek is not False and call.trail) or call.is_regional:
+        if not (may_end_soon and call.trail) or call.is_regional:
             return
         # While any node is heard, the gate will ask that one, and needs no look.
         if not view.heard_since(min(call.trail.failing_since, now - view.watcher.late_after / 2)):
@@ -359,7 +349,7 @@ class Caller:
         leaders = None
         try:
             with contextlib.suppress(StoreError):
-                _, leaders, _ = await self.send_once(node, Call("/v1/topology"), self._read_topology, _PROBE_TIMEOUT)
+                _, leaders, _ = await self.send_once(node, Call("/v1/topology"), wire.topology, _PROBE_TIMEOUT)
         finally:
             # The end of a forgotten question must not count for a newer one.
             if node.asked_at == asked_at:
@@ -371,7 +361,7 @@ class Caller:
 
     async def _probe(self, node: Node) -> None:
         try:
-            await self.send_once(node, Call("/v1/topology"), self._read_topology, _PROBE_TIMEOUT)
+            await self.send_once(node, Call("/v1/topology"), wire.topology, _PROBE_TIMEOUT)
         except StoreError as error:
             # A proxy at a configured address may refuse this path, and pass calls.
             if error.retry_after is not None or not node.is_configured:

@@ -6,7 +6,6 @@ handshakes slow the recovery of a store.
 
 from __future__ import annotations
 
-import enum
 import math
 import threading
 from collections.abc import Awaitable, Callable
@@ -15,31 +14,18 @@ from typing import Any, TypeAlias
 
 from ..errors import StoreError
 from . import wire
-from .runtime import LocalError, RefusedError, Runtime, Watch
+from .runtime import LocalError, NodeError, RefusedError, Runtime, Watch
 from .trail import Trail
+from .verdict import Finding
 from .view import Node
 
 # It returns `healthy` of a topology from a new connection, or raises `StoreError`.
-AskHealth: TypeAlias = Callable[[Node, Watch[Any]], Awaitable[bool | None]]
+AskHealth: TypeAlias = Callable[[Node, Watch[Any]], Awaitable[bool]]
 
 # So many have to fail before a look ends early. Behind a balancer, one connection may reach the dead node again.
 _CONNECTIONS = 8
 # A look counts its waits. By the clock, a pause of the process would end it before a node could answer.
 _WAITS = 12
-
-
-class Finding(enum.IntEnum):
-    """A look has the highest finding of its connections."""
-
-    #: Nothing listens at the address.
-    REFUSED = enum.auto()
-    SILENT = enum.auto()
-    UNHEALTHY = enum.auto()
-    #: This process has failed, or a node has refused the request.
-    UNKNOWN = enum.auto()
-    #: The node lacks Peek.
-    OLD = enum.auto()
-    HEALTHY = enum.auto()
 
 
 class Look:
@@ -57,6 +43,11 @@ class Look:
     def found_outage(self, node: Node) -> bool:
         is_silent = self.finding in (Finding.REFUSED, Finding.SILENT) and node.heard_at < self.began_at
         return is_silent or self.finding is Finding.UNHEALTHY
+
+    def is_outdated(self, node: Node, needed_at: float) -> bool:
+        """The connection of an earlier look may have hung from a time before the store returned."""
+        is_silent = self.finding in (Finding.REFUSED, Finding.SILENT)
+        return is_silent and self.began_at < needed_at and not self.found_outage(node)
 
     def stands(self, node: Node, now: float, limit: float) -> bool:
         """Without this, each request during an outage would wait for a look of its own."""
@@ -130,11 +121,11 @@ class Looks:
                 finding = await self._connect(node, look)
             finally:
                 findings.append(finding)
-                if finding >= Finding.OLD or len(findings) == started:
+                if finding is Finding.HEALTHY or len(findings) == started:
                     ended.set()
 
         def is_decided() -> bool:
-            return len(findings) == started >= least or max(findings, default=Finding.SILENT) >= Finding.OLD
+            return len(findings) == started >= least or Finding.HEALTHY in findings
 
         while True:
             # It is replaced before the check, or the end of a connection in another thread could be missed.
@@ -163,7 +154,7 @@ class Looks:
         # as good, and a node that recovers from a stall has little time for the handshakes that would replace them.
         if is_healthy and not look.is_over and not node.is_direct:
             self._runtime.drop_connections(node.url, now)
-        return Finding.OLD if is_healthy is None else Finding.HEALTHY if is_healthy else Finding.UNHEALTHY
+        return Finding.HEALTHY if is_healthy else Finding.UNHEALTHY
 
     def _end(self, node: Node, look: Look, finding: Finding | None) -> None:
         with self._lock:
@@ -176,8 +167,11 @@ class Looks:
 
 
 def finding_of(error: StoreError) -> Finding:
-    """Any other problem leaves its node heard, which the gate sees. Mocks of an outage answer like that."""
+    # Only the mock in an application's test refuses a request for the topology in this way.
+    if wire.is_unavailable(error):
+        return Finding.UNHEALTHY
     if isinstance(error, RefusedError):
         return Finding.REFUSED
-    is_refusal = error.is_access_denied or (wire.is_from_node(error) and error.code == "overloaded")
-    return Finding.UNKNOWN if is_refusal or isinstance(error, LocalError) else Finding.SILENT
+    # A proxy that blocks the topology may pass other calls to a healthy store.
+    is_refused = wire.is_from_node(error) or (error.definite and not isinstance(error, NodeError))
+    return Finding.UNKNOWN if is_refused or error.is_access_denied or isinstance(error, LocalError) else Finding.SILENT

@@ -164,8 +164,8 @@ class Store:
         }
         return (await self.caller.call(Call("/v1/resolve", body, (tenant, key)), wire.is_current)).value
 
-    async def lookup(self, tenant: str, key: str, *, is_new_request: bool = False) -> model.Record | None:
-        call = Call(f"/v1/keys/{_segment(tenant)}/{_segment(key)}", key=(tenant, key), is_new_request=is_new_request)
+    async def lookup(self, tenant: str, key: str) -> model.Record | None:
+        call = Call(f"/v1/keys/{_segment(tenant)}/{_segment(key)}", key=(tenant, key))
         try:
             return (await self.caller.call(call, wire.record)).value
         except StoreError as error:
@@ -220,7 +220,7 @@ class Store:
 
     async def _trace(self, call: Call, trail: Trail) -> Answer[wire.Granted | model.Replay | model.NotGranted]:
         reserves = self.caller.looks.reserves
-        trail.begin(call.body, self.runtime.now(), self.caller.view.watcher.late_after)
+        trail.begin(call.body or {}, self.runtime.now(), self.caller.view.watcher.late_after)
         reserves.add(trail)
         try:
             return await self.caller.call(replace(call, trail=trail), wire.reserve_outcome)

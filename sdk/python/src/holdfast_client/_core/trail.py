@@ -12,14 +12,12 @@ from . import wire
 
 @dataclass(eq=False, slots=True)
 class Trail:
-    """It has no `body` if no call was made, because a test has replaced it."""
-
-    body: Mapping[str, Any] | None = field(default=None, repr=False)
+    body: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False)
     began_at: float = 0.0
     failing_since: float = 0.0
     """A node that is heard after this time shows that the store is not gone."""
 
-    def begin(self, body: Mapping[str, Any] | None, now: float, late_after: float) -> None:
+    def begin(self, body: Mapping[str, Any], now: float, late_after: float) -> None:
         self.body, self.began_at, self.failing_since = body, now, now + late_after
 
     def record_failure(self, error: StoreError, now: float) -> None:

@@ -123,8 +123,6 @@ class View:
 
     def __init__(self, scheme: str, near: Sequence[str], far: Sequence[str], budget: RetryBudget) -> None:
         self.watcher = Watcher()
-        #: Whether the last topology was from a node that knows Peek; `None` before the first.
-        self.has_peek: bool | None = None
         self._lock = threading.Lock()
         self._scheme = scheme
         self._budget = budget

@@ -7,11 +7,12 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, TypeAlias, get_args
 
 from .. import model
 from ..errors import StoreError
 from .runtime import NodeError, Reply
+from .verdict import PeekAnswer
 
 Json: TypeAlias = Mapping[str, Any]
 
@@ -43,14 +44,6 @@ class Granted:
     endpoint: str | None
     fingerprint: bytes | None
     holds: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Unused:
-    """A node's replica has nothing to replay. `is_confirmed`: the leader agrees."""
-
-    is_confirmed: bool
-    is_healthy: bool
 
 
 def millis(seconds: float) -> int:
@@ -95,15 +88,9 @@ def is_from_node(error: StoreError) -> bool:
     return not isinstance(error, NodeError | ForeignError)
 
 
-def is_foreign_response(error: StoreError) -> bool:
-    return error.code in ("status-foreign", "answer-unknown") and not is_from_node(error)
-
-
 def is_unavailable(error: StoreError) -> bool:
     """Whether a node has said that it cannot serve calls now, for another reason than load."""
-    # The client makes such errors itself, when it is busy or its event loop is blocked.
-    is_load = error.code in ("overloaded", "client-overloaded", "deadline-passed")
-    return is_from_node(error) and error.definite and error.retry_after is not None and not is_load
+    return is_from_node(error) and error.definite and error.code == "store-unavailable"
 
 
 def unknown_answer(reply: Reply, error: Exception) -> StoreError:
@@ -145,7 +132,7 @@ def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:
             raise ValueError(other)
 
 
-def peek_outcome(answer: Json) -> model.Replay | model.Mismatch | Unused | Literal["in_use"]:
+def peek_outcome(answer: Json) -> model.Replay | model.Mismatch | PeekAnswer:
     match answer["outcome"]:
         case "replay":
             return _replay(answer)
@@ -153,12 +140,12 @@ def peek_outcome(answer: Json) -> model.Replay | model.Mismatch | Unused | Liter
             return model.Mismatch()
         case "other_caller":
             return model.OtherCaller()
-        case "in_use":
-            return "in_use"
+        case "unused" if answer["confirmed"] is True:
+            return PeekAnswer.UNUSED
         case "unused":
-            return Unused(answer["confirmed"] is True, answer["healthy"] is True)
-        case other:
-            raise ValueError(other)
+            return PeekAnswer.UNUSED_ON_HEALTHY if answer["healthy"] is True else PeekAnswer.UNUSED_ON_UNHEALTHY
+        case _:
+            return PeekAnswer.IN_USE
 
 
 def claim_outcome(answer: Json) -> Granted | model.NotClaimable | model.Limited:
@@ -256,10 +243,10 @@ def topology(answer: Json) -> tuple[int, list[str], list[str]]:
     return int(answer["partitions"]), [addresses.get(node, "") for node in answer["leaders"]], list(addresses.values())
 
 
-def health(answer: Json) -> bool | None:
-    """Returns whether the node of a topology is healthy; `None` if it is too old to say so, and lacks Peek."""
+def health(answer: Json) -> bool:
+    """Returns whether the node of a topology is healthy."""
     topology(answer)
-    return None if answer.get("healthy") is None else answer["healthy"] is True
+    return answer.get("healthy") is not False
 
 
 def _replay(answer: Json) -> model.Replay:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from .._core.gate import Gate, Verdict
+from .._core.gate import Gate
 from .._core.grant import GrantState
 from .._core.store import Reservation, Reserved
 from .._core.trail import Trail
@@ -137,22 +137,7 @@ class ProtectedRequest(RequestBody):
         # released as unstarted, so its request must not be executed either.
         if trail is None or not (is_overloaded or problems.is_outage(error)) or error.code == "grant-late":
             return False
-        gate = Gate(self._shared.store.caller, trail, is_overloaded=is_overloaded)
-        verdict = await gate.judge()
-        if isinstance(verdict, Reserved):
-            return verdict
-        if verdict is Verdict.NO_PEEK:
-            return not is_overloaded or await self._is_unused_by_lookup()
-        return verdict in (Verdict.UNUSED, Verdict.SILENT)
-
-    async def _is_unused_by_lookup(self) -> bool:
-        """An overloaded store may refuse a replay too, so it has to show that the key is unused."""
-        tenant = self._admitted.tenant
-        try:
-            record = await self._shared.store.lookup(tenant, self._admitted.key.key, is_new_request=True)
-        except StoreError:
-            return False
-        return record is None or record.state in ("absent", "released")
+        return await Gate(self._shared.store.caller, trail, is_overload=is_overloaded).judge()
 
     async def _start(
         self, reservation: Reservation, grant: GrantState, epoch: str | None, *, is_caller_gone: bool
