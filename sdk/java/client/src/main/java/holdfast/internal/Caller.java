@@ -298,7 +298,7 @@ public final class Caller implements AutoCloseable {
 
     private void probe(ClusterView.Node node) {
         try {
-            sendOnce(node, "topology", null, view::recordTopology, PROBE_TIMEOUT);
+            sendOnce(node, "topology", null, ClusterView::checkTopology, PROBE_TIMEOUT);
         } catch (StoreException e) {
             // A proxy at a configured address may refuse this path, and pass calls.
             if (e.retryAfter().isPresent() || !view.isConfigured(node)) {
@@ -312,7 +312,7 @@ public final class Caller implements AutoCloseable {
         boolean hasSucceeded = false;
         try {
             hasSucceeded = sendWithCurrentToken(Call.get("topology", ""), null, answer -> {
-                view.recordTopology(answer.json());
+                ClusterView.checkTopology(answer.json());
                 view.apply(answer.json(), answer.isFar());
                 startProbes();
                 return true;

@@ -56,7 +56,6 @@ final class ClusterView {
     private final Map<Integer, Long> positions = new HashMap<>();
     private final Map<String, Long> epochs = new HashMap<>();
     private volatile int partitions;
-    private volatile Boolean hasPeek;
     private Deadline refreshedAt = Deadline.in(REFRESH_PERIOD.negated());
     private boolean isRefreshing;
     private boolean isStale;
@@ -141,15 +140,9 @@ final class ClusterView {
                 .toList();
     }
 
-    /** Whether the node of the last topology can answer the gate. Null before the first topology. */
-    Boolean hasPeek() {
-        return hasPeek;
-    }
-
     /** Returns the topology. Any other JSON throws {@link IllegalArgumentException}. */
-    Json recordTopology(Json topology) {
+    static Json checkTopology(Json topology) {
         topology.get("partitions").integer();
-        hasPeek = !topology.get("healthy").isNull();
         return topology;
     }
 

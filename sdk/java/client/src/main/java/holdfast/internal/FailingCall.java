@@ -61,7 +61,7 @@ final class FailingCall {
         boolean mayEndSoon = failed + 1 >= caller.retry().attempts()
                 || callEnd.remaining().compareTo(caller.sendLimit().multipliedBy(2)) <= 0
                 || !caller.budget().holds(caller.callsFailingOpen.get());
-        if (mayEndSoon && !Boolean.FALSE.equals(caller.view().hasPeek())) {
+        if (mayEndSoon) {
             Deadline lately = Deadline.in(caller.view().lateAfter().dividedBy(-2));
             caller.findings().lookEarly(since.orEarlier(lately));
         }

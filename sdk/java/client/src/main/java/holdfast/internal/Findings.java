@@ -1,7 +1,7 @@
 package holdfast.internal;
 
 import holdfast.internal.ClusterView.Node;
-import holdfast.internal.Look.Finding;
+import holdfast.internal.GateVerdict.Finding;
 import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
 
@@ -11,7 +11,7 @@ final class Findings {
 
     /** The looks at one address. Both looks may be null, and the findings lock all fields. */
     static final class State {
-        private CompletableFuture<Finding> running;
+        private CompletableFuture<Ended> running;
         private Ended last;
         /**
          * A send has begun during the running look. Without a renewal, it would end with a finding as old as itself.
@@ -26,6 +26,11 @@ final class Findings {
             return finding == Finding.UNHEALTHY || (finding.isSilence() && !node.wasHeardSince(began));
         }
 
+        /** The connection of an earlier look may have hung from a time before the store returned. */
+        boolean isOutdated(Node node, Deadline neededAt) {
+            return finding.isSilence() && began.isBefore(neededAt) && !showsOutage(node);
+        }
+
         /** An outage stands for as long again as it took to find, or each request would wait for a look of its own. */
         boolean stands(Node node, Deadline now) {
             return showsOutage(node) && now.nanoTime() - ended.nanoTime() < ended.nanoTime() - began.nanoTime();
@@ -38,11 +43,15 @@ final class Findings {
 
     /** Returns a finding that stands, and renews it in the background. Without one, the result is that of a look. */
     synchronized CompletableFuture<Finding> of(Node node) {
+        Deadline neededAt = Deadline.now();
         Ended last = node.looks.last;
-        CompletableFuture<Finding> running = start(node);
-        return last != null && last.stands(node, Deadline.now())
-                ? CompletableFuture.completedFuture(last.finding())
-                : running;
+        CompletableFuture<Ended> running = start(node);
+        // A pause of the process can stretch a look, so it stands for a time limit at most.
+        if (isRecent(last) && last.stands(node, neededAt)) {
+            return CompletableFuture.completedFuture(last.finding());
+        }
+        return running.thenCompose(
+                look -> look.isOutdated(node, neededAt) ? of(node) : CompletableFuture.completedFuture(look.finding()));
     }
 
     /**
@@ -63,7 +72,7 @@ final class Findings {
         }
     }
 
-    private CompletableFuture<Finding> start(Node node) {
+    private CompletableFuture<Ended> start(Node node) {
         State state = node.looks;
         if (state.running != null) {
             return state.running;
@@ -76,11 +85,12 @@ final class Findings {
         var look = tasks.supplyAtOnce(
                 () -> Look.run(tasks, () -> Look.greet(caller, node), connections, limit, isOnlyAddress),
                 Finding.UNKNOWN);
-        var shared = new CompletableFuture<Finding>();
+        var shared = new CompletableFuture<Ended>();
         state.running = shared;
         look.thenAccept(finding -> {
-            end(node, new Ended(finding, began, Deadline.now()));
-            shared.complete(finding);
+            var ended = new Ended(finding, began, Deadline.now());
+            end(node, ended);
+            shared.complete(ended);
         });
         return shared;
     }

@@ -2,6 +2,7 @@ package holdfast.internal;
 
 import holdfast.Reservation;
 import holdfast.StoreException;
+import java.util.function.Predicate;
 
 /** The Reserve of a request that has just arrived, and the only way on which such a request fails open. */
 public final class FirstReserve {
@@ -11,16 +12,7 @@ public final class FirstReserve {
     /** Null if the request fails closed. */
     private final FailingCall failing;
 
-    /** What becomes of a request without an outcome. */
-    public enum Passage {
-        OPEN,
-        CLOSED,
-        /** The nodes are older than 0.9.0, and cannot be asked. */
-        UNDECIDED
-    }
-
-    /** {@code reserved} is null unless the key is completed, in which case it has the outcome. */
-    public record Decision(Passage passage, Store.Reserved reserved) {}
+    private boolean isGateOpen;
 
     /** The correlation id may be null. */
     public FirstReserve(Store store, Reservation reservation, String product, String correlationId, boolean failsOpen) {
@@ -31,8 +23,38 @@ public final class FirstReserve {
         failing = failsOpen ? new FailingCall(store.caller()) : null;
     }
 
-    /** Throws a {@link StoreException}. The call waits only briefly for a node that is behind. */
-    public Store.Reserved send() {
+    /**
+     * Returns the outcome, which the gate may have from a node after an outage or an overload. Otherwise this throws
+     * the call's {@link StoreException}. The call waits only briefly for a node that is behind.
+     */
+    public Store.Reserved reserve(Predicate<StoreException> isOutage) {
+        try {
+            return send();
+        } catch (StoreException e) {
+            boolean isOverload = e.code().equals("overloaded");
+            // A store that rejects the call is not unavailable: failing open would execute every retry.
+            if (failing == null || !(isOverload || isOutage.test(e))) {
+                throw e;
+            }
+            var gate = new Gate(store.caller(), call.asPeek());
+            try {
+                isGateOpen = gate.pass(failing.since(isOverload), isOverload);
+            } catch (InterruptedException interrupted) {
+                Thread.currentThread().interrupt();
+            }
+            if (gate.completed() == null) {
+                throw e;
+            }
+            return gate.completed();
+        }
+    }
+
+    /** Whether the request may run without protection after {@link #reserve} has thrown. */
+    public boolean isGateOpen() {
+        return isGateOpen;
+    }
+
+    private Store.Reserved send() {
         try {
             return store.reserve(reservation, call, failing == null, failing);
         } finally {
@@ -40,17 +62,5 @@ public final class FirstReserve {
                 failing.end();
             }
         }
-    }
-
-    /** Follows an outage or an overload of a request that fails open. */
-    public Decision passGate(boolean isOverload) {
-        Deadline since = failing.since(isOverload);
-        Gate.Decision own = new Gate(store.caller(), call.asPeek(), since, isOverload).decide();
-        Passage passage = switch (own.evidence()) {
-            case BLOCKS -> Passage.CLOSED;
-            case OLD -> Passage.UNDECIDED;
-            case REFUSED, SILENT, UNUSED -> Passage.OPEN;
-        };
-        return new Decision(passage, own.reserved());
     }
 }

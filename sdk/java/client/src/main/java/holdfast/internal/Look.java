@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import holdfast.StoreException;
 import holdfast.internal.ClusterView.Node;
+import holdfast.internal.GateVerdict.Finding;
 import java.io.IOException;
 import java.net.ConnectException;
 import java.time.Duration;
@@ -31,25 +32,6 @@ final class Look {
     /** The pause after a failed connection is this part of a wait. A proxy may be restarting, or limiting a rate. */
     private static final int PAUSES_PER_WAIT = 8;
 
-    /** The result of a look. If its connections differ, the later constant counts. */
-    enum Finding {
-        /** Nothing listens at the address. */
-        REFUSED,
-        /** Nothing has come from a node. */
-        SILENT,
-        /** A node has answered that it is cut off, that its disk hangs, or that it is unavailable. */
-        UNHEALTHY,
-        /** This process lacks files or ports, or a node has refused to answer. */
-        UNKNOWN,
-        /** A node has answered that lacks Peek. */
-        OLD,
-        HEALTHY;
-
-        boolean isSilence() {
-            return this == REFUSED || this == SILENT;
-        }
-    }
-
     private Look() {}
 
     /**
@@ -74,7 +56,7 @@ final class Look {
                         waits++;
                         break;
                     }
-                    if (found == Finding.HEALTHY || found == Finding.OLD) {
+                    if (found == Finding.HEALTHY) {
                         return found;
                     }
                     best = found.compareTo(best) > 0 ? found : best;
@@ -104,7 +86,7 @@ final class Look {
             connection = caller.transport().connect(node.url, Deadline.in(caller.sendLimit()));
             connection.out.write(request);
             Reply reply = Reply.read(connection.in);
-            Finding finding = read(caller, node, reply);
+            Finding finding = read(node, reply);
             if (node.isDirect && finding == Finding.HEALTHY) {
                 // The others are as good, and a node that recovers from a stall has little time for handshakes.
                 caller.transport().adopt(connection, reply.isReusable());
@@ -131,26 +113,22 @@ final class Look {
         }
     }
 
-    private static Finding read(Caller caller, Node node, Reply reply) {
+    private static Finding read(Node node, Reply reply) {
         if (reply.status() != 200) {
             StoreException failure = Wire.failure(reply);
             if (ForeignAnswer.isCauseOf(failure)) {
-                return Finding.SILENT;
+                // A proxy that blocks the topology may pass other calls to a healthy store.
+                return failure.isDefinite() ? Finding.UNKNOWN : Finding.SILENT;
             }
             node.hear();
-            if (failure.isAccessDenied() || failure.code().equals("overloaded")) {
-                return Finding.UNKNOWN;
-            }
-            // The tests of applications fake an outage in this way, after real calls.
-            boolean isUnavailable = failure.isDefinite() && failure.retryAfter().isPresent();
-            return isUnavailable && Boolean.TRUE.equals(caller.view().hasPeek()) ? Finding.UNHEALTHY : Finding.SILENT;
+            // Only the mock in an application's test refuses a request for the topology as unavailable.
+            return Wire.isUnavailable(reply) ? Finding.UNHEALTHY : Finding.UNKNOWN;
         }
         try {
-            Json topology = reply.json();
-            caller.view().recordTopology(topology);
+            Json topology = ClusterView.checkTopology(reply.json());
             node.hear();
             Json healthy = topology.get("healthy");
-            return healthy.isNull() ? Finding.OLD : healthy.bool() ? Finding.HEALTHY : Finding.UNHEALTHY;
+            return healthy.isNull() || healthy.bool() ? Finding.HEALTHY : Finding.UNHEALTHY;
         } catch (IllegalArgumentException e) {
             return Finding.SILENT;
         }

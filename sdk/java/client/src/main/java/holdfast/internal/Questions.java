@@ -47,7 +47,11 @@ final class Questions {
         List<String> leaders = null;
         try {
             leaders = caller.sendOnce(
-                    node, "topology", null, topology -> leaders(view.recordTopology(topology)), Caller.PROBE_TIMEOUT);
+                    node,
+                    "topology",
+                    null,
+                    topology -> leaders(ClusterView.checkTopology(topology)),
+                    Caller.PROBE_TIMEOUT);
         } catch (StoreException e) {
             Tasks.LOG.log(Level.DEBUG, "a node did not return its topology", e);
         } finally {

@@ -97,7 +97,7 @@ final class Send {
 
     /**
      * Turns a failure into an overload if the send has spent its time behind other calls. As an outage it would turn
-     * calls to other nodes and regions. With nodes that lack Peek, it would also fail open.
+     * calls to other nodes and regions.
      */
     StoreException attributeToLoad(StoreException failure) {
         boolean mayBeOutage = failure.retryAfter().isPresent()

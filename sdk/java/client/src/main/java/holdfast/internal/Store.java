@@ -153,11 +153,6 @@ public final class Store {
         return lookup(lookupCall(owner, key, limit), read);
     }
 
-    /** Looks up the key of a request that has just arrived. The call waits only briefly for a node that is behind. */
-    public Optional<KeyRecord> lookupNewRequest(String owner, String key) {
-        return lookup(lookupCall(owner, key, null).ofNewRequest(), Wire::keyRecord);
-    }
-
     private static Call lookupCall(String owner, String key, Deadline limit) {
         return new Call("keys", "/" + Call.escape(owner) + "/" + Call.escape(key), null, owner, key, limit);
     }

@@ -124,6 +124,12 @@ public final class Wire {
         }
     }
 
+    /** Whether a node says in a response that it cannot serve the call now, for another reason than load. */
+    static boolean isUnavailable(Reply reply) {
+        StoreException failure = failure(reply);
+        return failure.isDefinite() && failure.code().equals("store-unavailable");
+    }
+
     /** Whether a response that is no success is from a node. */
     static boolean isProblem(Reply reply) {
         return !ForeignAnswer.isCauseOf(failure(reply));

@@ -13,6 +13,7 @@ import holdfast.StoreException;
 import holdfast.internal.Bytes;
 import holdfast.internal.Deadline;
 import holdfast.internal.Envelopes;
+import holdfast.internal.FirstReserve;
 import holdfast.internal.Requester;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
@@ -259,14 +260,14 @@ final class Arrival {
         if (isPartial) {
             body.hashWhole();
         }
-        var failOpen =
-                new FailOpen(shared.store(), reservation, verdict.source().product(), head.correlationId(), rules);
+        var first = new FirstReserve(
+                shared.store(), reservation, verdict.source().product(), head.correlationId(), rules.failsOpen());
         var redirects = new Redirects(shared.store(), reservation, head, rules);
         Store.Reserved reserved;
         try {
-            reserved = failOpen.reserve();
+            reserved = first.reserve(Refusal::isOutage);
         } catch (StoreException e) {
-            return withoutOutcome(e, failOpen.mayRunAfter(e), redirects, new Marks(rules, key.line(), null));
+            return withoutOutcome(e, first.isGateOpen(), redirects, new Marks(rules, key.line(), null));
         }
         epoch = reserved.epoch();
         cookies = new Cookies(shared.store(), reservation, head, endpoint, rules, shared.checks());

@@ -5,7 +5,7 @@ import static org.assertj.core.api.Assertions.assertThat;
 import holdfast.HoldfastClient;
 import holdfast.StoreException;
 import holdfast.internal.ClusterView.Node;
-import holdfast.internal.Look.Finding;
+import holdfast.internal.GateVerdict.Finding;
 import holdfast.support.Program;
 import holdfast.support.Waiting;
 import java.io.FileInputStream;
@@ -159,6 +159,8 @@ class LookTest {
         assertThat(look.stands(node, new Deadline(7000))).isFalse();
         node.heardAt = new Deadline(2000);
         assertThat(look.stands(node, new Deadline(4000))).isFalse();
+        assertThat(look.isOutdated(node, new Deadline(3000))).isTrue();
+        assertThat(look.isOutdated(node, new Deadline(1000))).isFalse();
     }
 
     @Test
@@ -167,7 +169,7 @@ class LookTest {
             String java = "ulimit -n 512; exec java -XX:TieredStopAtLevel=1 -cp \"$0\" \"$@\"";
             String classes = System.getProperty("java.class.path");
             var command = List.of("sh", "-c", java, classes, WithoutFiles.class.getName(), node.address());
-            assertThat(Program.start(folder, command).succeed()).contains("OLD, then UNKNOWN");
+            assertThat(Program.start(folder, command).succeed()).contains("HEALTHY, then UNKNOWN");
         }
     }
 

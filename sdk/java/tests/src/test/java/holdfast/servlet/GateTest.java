@@ -120,30 +120,33 @@ class GateTest {
 
     @ParameterizedTest
     @CsvSource({
-        "false, 502,  unprotected",
-        "false, page, unprotected",
-        "false, json, unprotected",
-        "false, cut,  503",
-        "true,  502,  503",
-        "true,  json, 503"
+        // The health of the node, the proxy's answer to Peek, and whether it blocks the topology too.
+        "true,  404,  false",
+        "true,  404,  true",
+        "true,  502,  false",
+        "true,  json, false",
+        "false, 404,  false",
+        "false, 502,  false",
+        "false, page, false",
+        "false, json, false",
+        "false, cut,  false",
+        "false, body-timeout, false"
     })
-    void aProxyThatDoesNotPassPeekMakesOnlyAnUnhealthyNodeAnOldOne(boolean isHealthy, String peek, String expected)
+    void aCompletedKeyDoesNotRunAgainBehindAProxyThatBlocksPeek(boolean isHealthy, String peek, boolean blocksTopology)
             throws Exception {
         serve();
-        post(key);
-        script = request -> request.target().equals("/v1/topology")
-                ? Envelope.json(200, TOPOLOGY.formatted(isHealthy))
-                : fail(request.target().equals("/v1/peek") ? peek : "store-unavailable");
-        assertThat(post(key + "new")).isEqualTo(expected);
+        assertThat(post(key)).isEqualTo("executed");
+        script = request -> switch (request.target()) {
+            case "/v1/topology" -> blocksTopology ? fail(peek) : Envelope.json(200, TOPOLOGY.formatted(isHealthy));
+            case "/v1/peek" -> fail(peek);
+            default -> fail("cut");
+        };
+        assertThat(post(key)).isEqualTo("503");
     }
 
-    @ParameterizedTest
-    @CsvSource({"true", "false"})
-    void aRequestRunsIfAMockFakesAnOutage(boolean hasTopology) throws Exception {
-        Envelope old = Envelope.json(200, "{\"partitions\":1,\"nodes\":[],\"leaders\":[]}");
-        script = request -> request.target().startsWith("/v1/contract")
-                ? healthy(request)
-                : hasTopology && request.target().equals("/v1/topology") ? old : fail("store-unavailable");
+    @Test
+    void aRequestRunsIfAMockFakesAnOutage() throws Exception {
+        script = request -> request.target().startsWith("/v1/contract") ? healthy(request) : fail("store-unavailable");
         serve();
         assertThat(post(key)).isEqualTo("unprotected");
     }
@@ -179,7 +182,7 @@ class GateTest {
         String problem = "{\"code\":\"%s\",\"detail\":\"\",\"definite\":true,\"retryable\":true}";
         return switch (how) {
             case "cut" -> null;
-            case "502" -> Envelope.of(502);
+            case "404", "502" -> Envelope.of(Integer.parseInt(how));
             case "page" -> Envelope.json(200, "<html>");
             case "json" -> Envelope.json(200, "{}");
             default -> Envelope.json(503, problem.formatted(how));
