@@ -167,7 +167,8 @@ def _as_unused(does: str, outcomes: tuple[str, ...]) -> Bug:
 def _as_recorded_stream(reply: Object) -> None:
     if reply.get("outcome") in ("in_progress", "outcome_unknown"):
         envelope = {"status": 201, "headers": [["holdfast-replay-unavailable", "streaming"]], "body_base64": ""}
-        reply.update(outcome="replay", envelope=envelope, fencing=_GRANT["fencing"])
+        reply.update(outcome="replay", envelope=envelope)
+        reply.update(fencing=_GRANT["fencing"], fencing_token=_GRANT["fencing_token"])
         reply.update(completed_at_unix_ms=1, expires_at_unix_ms=4_000_000_000_000)
 
 

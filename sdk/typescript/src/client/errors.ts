@@ -112,8 +112,7 @@ export function failureOfResponse(
 ): SendFailure {
   const { code, detail, definite, retryable, retry_after_ms } = (body ?? {}) as Record<string, unknown>;
   if (typeof code === "string" && typeof definite === "boolean") {
-    const retryAfterMs =
-      typeof retry_after_ms === "number" ? retry_after_ms : Number(header("retry-after")) * 1000 || 0;
+    const retryAfterMs = typeof retry_after_ms === "number" ? retry_after_ms : 0;
     const failure: SendFailure = { code, message: String(detail), definite, leader: header("holdfast-leader") };
     return retryable === true ? { ...failure, retryAfterMs } : failure;
   }

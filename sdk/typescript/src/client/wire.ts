@@ -51,10 +51,9 @@ export function oneOf<const T extends string>(value: unknown, ...names: T[]): T 
   return names.find((name) => name === value) ?? unknownAnswer();
 }
 
-/** Reads the token as text. Nodes of version 0.1 send numbers only, which are taken while they are exact. */
-export function fencing({ fencing_token, fencing: numbers }: Message): FencingToken {
-  const exact = (value: unknown) => (Number.isSafeInteger(value) ? value : unknownAnswer());
-  const token = text(fencing_token ?? `${exact(object(numbers).epoch)}.${exact(object(numbers).sequence)}`);
+/** Reads the token as text, because its numbers can exceed 53 bits. */
+export function fencing({ fencing_token }: Message): FencingToken {
+  const token = text(fencing_token);
   return /^\d{1,20}\.\d{1,20}$/.test(token) ? FencingToken.parse(token) : unknownAnswer();
 }
 

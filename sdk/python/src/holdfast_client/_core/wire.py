@@ -71,8 +71,7 @@ def failure(reply: Reply) -> StoreError:
     try:
         problem: Json = reply.json()
         code, definite, retryable = str(problem["code"]), problem["definite"] is True, problem["retryable"] is True
-        # Nodes of version 0.1 have only the header, in seconds.
-        delay_ms = problem.get("retry_after_ms", 1000 * int(reply.headers.get("retry-after", 0)))
+        delay_ms = problem.get("retry_after_ms", 0)
         return StoreError(code, str(problem["detail"]), definite, int(delay_ms) / 1000 if retryable else None)
     except MALFORMED:
         message = _NOT_FROM_NODE.format(reply.status)
