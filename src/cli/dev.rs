@@ -174,7 +174,7 @@ fn reachable_address(address: SocketAddr) -> String {
 }
 
 /// A path for a shell in any directory, in quotes if it needs them.
-fn shell_word(path: &Path) -> String {
+pub(super) fn shell_word(path: &Path) -> String {
     humanize::shell_word(&std::path::absolute(path).as_deref().unwrap_or(path).display().to_string())
 }
 

@@ -1,21 +1,21 @@
 //! `holdfast gateway`: the reverse proxy, with an external store or one in the same process.
 
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use holdfast_client::proto::v1::{self, admin_client::AdminClient};
 
 use crate::base::telemetry::traces::{Source, TraceSettings};
 use crate::base::telemetry::{self, LogFormat};
-use crate::cli::dev::DevData;
+use crate::cli::dev::{DevData, shell_word};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Signals, node_start_error, run_server, start_traces};
 use crate::cli::output;
 use crate::cli::settings::Settings;
 use crate::cli::trace_flags::TraceFlags;
-use crate::node::Node;
 use crate::node::settings::NodeSettings;
+use crate::node::{ADMIN_SOCKET, Node, socket_address};
 use crate::rules::policy::Severity;
 use crate::serving::api::health_port::NodeHealth;
 use crate::serving::console::ConsoleMode;
@@ -46,7 +46,7 @@ pub(crate) struct Gateway {
     #[arg(long, value_name = "URL", value_delimiter = ',', conflicts_with = "config")]
     upstream: Vec<String>,
 
-    /// Run a single-node store in this process, in place of the nodes in the settings. Only this machine can reach it
+    /// Run a single-node store in this process, in place of the nodes in the settings. Only this user can reach it, on the socket in --data-dir
     #[arg(long)]
     embedded: bool,
 
@@ -133,7 +133,9 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
             max_envelope_body_bytes: Some(crate::base::limits::MAX_ENVELOPE_BODY_BYTES as u64),
             ..Settings::default()
         };
-        DevData::open(flags.data_dir, settings).map(|(data, resolved)| (data, resolved.node))
+        let has_client_port = flags.store_listen.is_some();
+        DevData::open(flags.data_dir, settings)
+            .map(|(data, resolved)| (data, NodeSettings { has_client_port, ..resolved.node }))
     });
     let (data, node) = embedded.transpose()?.unzip();
     run_server(serve(start, socket, node, data.as_ref(), traces))
@@ -201,37 +203,40 @@ async fn serve(
     let mut signals = Signals::new()?;
     let exporter = start_traces(traces, Source::Gateway);
     let tenant = start.settings.tenant.clone();
-    let has_console = embedded.as_ref().is_some_and(|settings| settings.console != ConsoleMode::Off);
+    let socket_dir = embedded.as_ref().filter(|store| !store.has_client_port).map(|store| store.data_dir.clone());
     let starting = async {
         let node = match embedded {
             Some(settings) => Some(Node::start(settings, &NodeHealth::default()).await.map_err(node_start_error)?),
             None => None,
         };
-        if let Some(node) = &node {
-            start.overrides.nodes = Some(vec![node.local_addr().to_string()]);
-        }
         let gateway = async {
+            let (store_socket, directory) = socket_dir.as_deref().map(socket_address).transpose()?.unzip();
             if let Some(node) = &node {
-                finish_upgrade(node.local_addr()).await.context("the embedded store cannot upgrade its data")?;
+                let url = store_socket
+                    .map_or_else(|| format!("http://{}", node.local_addr()), |path| format!("unix://{path}"));
+                finish_upgrade(&url).await.context("the embedded store cannot upgrade its data")?;
+                start.overrides.nodes = Some(vec![url]);
             }
-            gateway::Gateway::start(start, socket).await.map_err(gateway_start_error)
+            Ok((gateway::Gateway::start(start, socket).await.map_err(gateway_start_error)?, directory))
         };
         match gateway.await {
             Ok(gateway) => Ok((node, gateway)),
             Err(error) => {
                 stop_store(node).await;
-                Err(error)
+                Err::<_, CommandError>(error)
             }
         }
     };
     let Some(started) = signals.unless_signaled(starting).await else { return Ok(Exit::Ok) };
-    let (node, gateway) = started?;
+    let (node, (gateway, _directory_of_socket)) = started?;
     let store = match data {
         Some(data) => format!("in this process, {data}"),
         None => format!("at {}", gateway.nodes().join(", ")),
     };
-    let commands =
-        node.as_ref().map(|node| resolve_commands(node.local_addr(), &tenant, has_console)).unwrap_or_default();
+    let commands = node
+        .as_ref()
+        .map(|node| resolve_commands(node.local_addr(), socket_dir.as_deref(), &tenant))
+        .unwrap_or_default();
     output::emit(&welcome(&gateway, &store, &commands))?;
     let stopped = signals.unless_signaled(store_stopped(node.as_ref())).await;
     let ending = async {
@@ -250,8 +255,9 @@ async fn serve(
 
 /// Activates the newest version of a cluster. An embedded store has no other nodes to wait for, and no operator who
 /// would do it, so it would otherwise keep the rules of the release that created it.
-async fn finish_upgrade(store: SocketAddr) -> anyhow::Result<()> {
-    let mut admin = AdminClient::new(tonic::transport::Endpoint::new(format!("http://{store}"))?.connect().await?);
+async fn finish_upgrade(url: &str) -> anyhow::Result<()> {
+    let endpoint = tonic::transport::Endpoint::from_shared(url.to_owned())?;
+    let mut admin = AdminClient::new(endpoint.origin(http::Uri::from_static("http://localhost")).connect().await?);
     let versions = admin.upgrade(v1::UpgradeRequest {}).await?.into_inner();
     if versions.active_version < versions.newest_version {
         let signature = v1::Signature { actor: "gateway".to_owned(), reason: "a newer program has started".to_owned() };
@@ -282,17 +288,19 @@ fn gateway_start_error(error: GatewayError) -> CommandError {
     CommandError { exit, error: error.into() }
 }
 
-/// The commands for held keys in an embedded store. Unless it is named, its port is chosen at each start.
-fn resolve_commands(store: SocketAddr, tenant: &str, has_console: bool) -> String {
-    let console = match has_console {
-        true => {
-            format!("The console is at http://{store}/console/, and the store's metrics are at http://{store}/metrics")
-        }
-        false => {
-            "For a console, and for metrics that alert you to held keys, add --store-listen 127.0.0.1:7400".to_owned()
-        }
+/// The commands for held keys in an embedded store, which has either a socket in `socket_dir` or the port `store`.
+fn resolve_commands(store: SocketAddr, socket_dir: Option<&Path>, tenant: &str) -> String {
+    let (address, console) = match socket_dir {
+        None => (
+            format!("http://{store}"),
+            format!("The console is at http://{store}/console/, and the store's metrics are at http://{store}/metrics"),
+        ),
+        Some(data_dir) => (
+            format!("unix:{}", shell_word(&data_dir.join(ADMIN_SOCKET))),
+            "For a console, and for metrics that alert you to held keys, add --store-listen 127.0.0.1:7400".to_owned(),
+        ),
     };
-    let key = format!("holdfast ctl --address http://{store} key");
+    let key = format!("holdfast ctl --address {address} key");
     format!(
         "\
 List the keys that are running or held. Check at the service whether one was executed, and record that:

@@ -54,12 +54,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 pub(crate) use self::admin_socket::ADMIN_SOCKET;
-use self::admin_socket::SocketFile;
+pub(crate) use self::admin_socket::socket_address;
 use self::ports::{ClientPort, Ports};
 use self::runs::NodeRun;
 use crate::base::ids::{GroupId, PartitionCount, RegionName};
 use crate::base::peer_proto::v1;
-use crate::base::platform::{self, Listener};
+use crate::base::platform;
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::{Address, GroupSettings, LogThread, NodeId};
 use crate::node::settings::{ClusterSource, Founder, NodeSettings};
@@ -69,7 +69,7 @@ use crate::router::cluster::Cluster;
 use crate::rules::cluster_config::state::AllowedTenants;
 use crate::rules::cluster_config::version::ClusterVersion;
 use crate::serving::api::health_port::NodeHealth;
-use crate::serving::api::{self, ApiListeners, ApiSettings, AuthMode};
+use crate::serving::api::{self, ApiListeners, ApiSettings};
 use crate::serving::console::{self, ConsoleSettings};
 use crate::serving::issuers::Issuers;
 use crate::storage::codec::pb;
@@ -95,7 +95,7 @@ pub enum NodeError {
         source: std::io::Error,
     },
     /// The Unix socket in the data directory cannot be created.
-    #[error("cannot listen on {}: {source}: auth needs a data directory that can have a Unix socket", path.display())]
+    #[error("cannot listen on {}: {source}: choose a data directory that can have a Unix socket. An embedded store can use --store-listen instead", path.display())]
     AdminSocket {
         /// The path of the socket.
         path: PathBuf,
@@ -179,7 +179,7 @@ impl Node {
         let StartingNode { client_port, identity, store, cluster, peer_service, stop_peers, founders } =
             StartingNode::begin(&settings, configured, health).await?;
         let run = NodeRun::begin(cluster.peers(), &store).await?;
-        let (admin_socket, socket_file) = bind_admin_socket(&settings)?.unzip();
+        let (mut admin_socket, socket_file) = admin_socket::bind(&settings)?.unzip();
         let new = !cluster.is_created() && founders.is_none();
         let founders = match founders {
             Some(founders) => founders,
@@ -200,7 +200,7 @@ impl Node {
         let region = Region::start(region_settings, Arc::clone(&store), &handle, peers, &mut tasks).await?;
         drop(handle);
         // Before peers and probes see the groups run: a caller who has learned that from them must not be refused.
-        let (address, listener) = (client_port.address, client_port.listen()?);
+        let (address, listener) = (client_port.address, client_port.listen(&mut admin_socket)?);
         tasks.spawn(run.clone().watch(Arc::clone(&region)).boxed());
         cluster.set_region(&region);
         health.set_region(&region);
@@ -351,7 +351,10 @@ impl Node {
 impl StartingNode {
     async fn begin(settings: &NodeSettings, configured: NodeId, health: &NodeHealth) -> Result<Self, NodeError> {
         // Bound first, so that a second process on the address of a running node fails before it recovers anything.
-        let Ports { clients: client_port, peers: peer_port } = Ports::bind(settings.listen, settings.peer_listen)?;
+        let Ports { clients: client_port, peers: peer_port } = match settings.has_client_port {
+            true => Ports::bind(settings.listen, settings.peer_listen)?,
+            false => Ports::none(settings.listen),
+        };
         let found = store::read_identity(&settings.data_dir)?;
         if found.as_ref().is_some_and(|found| found.restoring) {
             let path = settings.data_dir.display();
@@ -380,7 +383,7 @@ impl StartingNode {
         let me = v1::Node {
             node_id: settings.node_id,
             peer: advertised(settings.peer_advertise.as_ref(), peer_port.as_ref().map(|(_, address)| *address)),
-            api: advertised(settings.advertise.as_ref(), Some(client_port.address)),
+            api: advertised(settings.advertise.as_ref(), settings.has_client_port.then_some(client_port.address)),
             disk: identity.disk.clone(),
             region: identity.region.clone(),
         };
@@ -508,15 +511,6 @@ fn start_tasks(
         ClusterSource::RegionFile(_) | ClusterSource::SingleNode(_) => {}
     }
     refused
-}
-
-/// Creates the admin socket if the node has one. The store has to be open: it holds the lock of the directory.
-fn bind_admin_socket(settings: &NodeSettings) -> Result<Option<(Listener, SocketFile)>, NodeError> {
-    if settings.auth == AuthMode::Off || platform::simulated_machine().is_some() {
-        return Ok(None);
-    }
-    let failed = |source| NodeError::AdminSocket { path: settings.data_dir.join(ADMIN_SOCKET), source };
-    admin_socket::listen(&settings.data_dir).map(Some).map_err(failed)
 }
 
 /// The address under which others reach a listener: the configured one, else the bound one. Empty if that is a wildcard

@@ -25,9 +25,16 @@ pub(super) struct ClientPort {
 enum PortState {
     Refusing(BoundPort),
     Listening(Listener),
+    /// The admin socket stands in for it.
+    Absent,
 }
 
 impl Ports {
+    /// No port at all.
+    pub(super) fn none(address: SocketAddr) -> Self {
+        Self { clients: ClientPort { address, state: PortState::Absent }, peers: None }
+    }
+
     /// Binds the ports. The one for clients listens at once only if it is the only one.
     pub(super) fn bind(listen: SocketAddr, peer_listen: Option<SocketAddr>) -> Result<Self, NodeError> {
         let port = bind(listen)?;
@@ -46,10 +53,13 @@ impl Ports {
 
 impl ClientPort {
     /// Takes connections from now on.
-    pub(super) fn listen(self) -> Result<Listener, NodeError> {
+    pub(super) fn listen(self, admin_socket: &mut Option<Listener>) -> Result<Listener, NodeError> {
         match self.state {
             PortState::Refusing(port) => start_listening(port),
             PortState::Listening(listener) => Ok(listener),
+            PortState::Absent => {
+                admin_socket.take().ok_or_else(|| NodeError::Refused("the node has no socket".to_owned()))
+            }
         }
     }
 }
@@ -79,7 +89,7 @@ mod tests {
         let Ports { clients, peers } = Ports::bind(any, Some(any)).unwrap();
         let ((_peer_listener, peer_address), address) = (peers.unwrap(), clients.address);
         assert_eq!((accepts(peer_address), accepts(address)), (true, false));
-        let _listener = clients.listen().unwrap();
+        let _listener = clients.listen(&mut None).unwrap();
         assert!(accepts(address));
     }
 }

@@ -23,6 +23,8 @@ pub struct NodeSettings {
     pub data_dir: PathBuf,
     /// The address of the client API.
     pub listen: SocketAddr,
+    /// Whether `listen` is bound. If not, clients call the Unix socket in the data directory, which only its owner can.
+    pub has_client_port: bool,
     /// The address of the peer service. `None` if the node has no peers.
     pub peer_listen: Option<SocketAddr>,
     /// host:port under which clients reach `listen`. `None`: the bound address.

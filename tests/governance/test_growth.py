@@ -59,6 +59,7 @@ def test_keys_outlast_growth(holdfast: Path, processes: Processes, tmp_path: Pat
     flags = ["--embedded", "--upstream", f"http://127.0.0.1:{upstream}", "--severity", "critical"]
     embedded = processes.start("embedded", [*gateway, *flags, "--data-dir", first / "srv/holdfast-data"])
     store = wait_until("the store's address", lambda: re.search(r"--address (\S+)", embedded.log()))[1]
+    store = store.replace(str(first), "")
     paid = [f"order-{at}" for at in range(20)]
     assert [charge(key).status for key in [*paid, "failing-before"]] == [201] * 20 + [500]
 

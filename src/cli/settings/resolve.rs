@@ -106,6 +106,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         root_keys: root_keys::read_file(&settings)?,
         data_dir: data_dir(required("data_dir", settings.data_dir)?)?,
         listen: addresses.listen,
+        has_client_port: true,
         peer_listen: addresses.peer_listen,
         advertise: addresses.advertise,
         peer_advertise: addresses.peer_advertise,

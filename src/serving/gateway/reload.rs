@@ -53,10 +53,13 @@ impl PolicyFetcher {
             let url = if text.contains("://") { text.clone() } else { format!("{scheme}://{text}") };
             let endpoint =
                 Endpoint::from_shared(url).map_err(|error| InvalidSettings(format!("nodes: {text:?}: {error}")))?;
-            let channel = endpoint
-                .connect_timeout(POLICIES_TIMEOUT)
-                .timeout(POLICIES_TIMEOUT)
-                .connect_with_connector_lazy(GrpcConnector::new(tls.clone()).tcp_timeout(POLICIES_TIMEOUT));
+            let endpoint = endpoint.connect_timeout(POLICIES_TIMEOUT).timeout(POLICIES_TIMEOUT);
+            let channel = match text.starts_with("unix://") {
+                true => endpoint.origin(http::Uri::from_static("http://localhost")).connect_lazy(),
+                false => {
+                    endpoint.connect_with_connector_lazy(GrpcConnector::new(tls.clone()).tcp_timeout(POLICIES_TIMEOUT))
+                }
+            };
             Ok(AdminClient::with_interceptor(channel, credentials.auth.clone())
                 .max_decoding_message_size(MAX_POLICIES_BYTES))
         };

@@ -36,7 +36,8 @@ async fn user_data_in_a_path_reaches_neither_metrics_nor_the_record_of_a_complet
     const SECRETS: [&str; 2] = ["Zk3vQ9xLp2RmT7aB", "ada@example.com"];
     let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
     let data = format!("--data-dir={}", place.data().display());
-    let gateway = Gateway::embedded(&place, upstream.address, &[&data]).await?;
+    let store = crate::harness::free_address()?;
+    let gateway = Gateway::embedded(&place, upstream.address, &[&data, &format!("--store-listen={store}")]).await?;
     for (number, secret) in SECRETS.iter().enumerate() {
         for status in ["executed", "replayed"] {
             let key = format!("idempotency-key: k{number}");
@@ -44,15 +45,13 @@ async fn user_data_in_a_path_reaches_neither_metrics_nor_the_record_of_a_complet
             ensure!(response.header("idempotency-status") == Some(status), "{response:?}");
         }
     }
-    let output = gateway.output();
-    let store = output.split("--address http://").nth(1).and_then(|rest| rest.split(' ').next()).context("no store")?;
-    let pages = [http::get(gateway.admin, "/metrics").await?.body, http::get(store.parse()?, "/metrics").await?.body];
+    let pages = [http::get(gateway.admin, "/metrics").await?.body, http::get(store, "/metrics").await?.body];
     let metrics = String::from_utf8(pages.concat())?;
     ensure!(
         metrics.contains("POST /invite/{id}") && !SECRETS.iter().any(|secret| metrics.contains(secret)),
         "{metrics}"
     );
-    let record = String::from_utf8(http::get(store.parse()?, "/v1/keys/default/k0").await?.body.to_vec())?;
+    let record = String::from_utf8(http::get(store, "/v1/keys/default/k0").await?.body.to_vec())?;
     ensure!(record.contains("POST /invite/{id}") && !record.contains(SECRETS[0]), "{record}");
     gateway.stop().await
 }
@@ -83,4 +82,23 @@ async fn the_retry_of_a_failed_upload_learns_that_its_outcome_is_unknown() -> an
         ensure!((response.status, response.header("idempotency-outcome")) == (status, Some("unknown")), "{response:?}");
     }
     gateway.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_embedded_store_has_no_port_unless_one_is_named() -> anyhow::Result<()> {
+    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+    for data in [place.root().join("short name"), place.root().join("long".repeat(40))] {
+        let gateway = Gateway::embedded(&place, upstream.address, &[&format!("--data-dir={}", data.display())]).await?;
+        ensure!(gateway.charge("order-7", "{}").await?.header("idempotency-status") == Some("executed"));
+        let mut expected = [gateway.address.port(), gateway.admin.port()];
+        expected.sort_unstable();
+        ensure!(gateway.listening_ports()? == expected, "{:?}", gateway.listening_ports()?);
+        let output = gateway.output();
+        let printed = output.lines().find_map(|line| line.trim().strip_prefix("holdfast ctl")?.split_once(" --state"));
+        let command = format!("{} ctl{}", crate::binary(), printed.context("no command")?.0);
+        let listed = std::process::Command::new("sh").args(["-c", &command]).output()?;
+        ensure!(String::from_utf8_lossy(&listed.stdout).contains("order-7"), "{listed:?}");
+        gateway.stop().await?;
+    }
+    Ok(())
 }

@@ -77,6 +77,22 @@ impl Gateway {
         harness::memory_kib(self.child.id(), "VmRSS")
     }
 
+    /// The TCP ports on which the process listens over IPv4, in ascending order.
+    pub(super) fn listening_ports(&self) -> anyhow::Result<Vec<u16>> {
+        let files = std::fs::read_dir(format!("/proc/{}/fd", self.child.id()))?;
+        let own: Vec<PathBuf> = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok()).collect();
+        let mut ports = Vec::new();
+        for line in std::fs::read_to_string("/proc/net/tcp")?.lines() {
+            if let [_, local, _, "0A", _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..]
+                && own.contains(&format!("socket:[{inode}]").into())
+            {
+                ports.push(u16::from_str_radix(local.rsplit(':').next().unwrap_or_default(), 16)?);
+            }
+        }
+        ports.sort_unstable();
+        Ok(ports)
+    }
+
     /// Sends a signal.
     pub(super) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)

@@ -63,6 +63,7 @@ pub(super) fn settings(
         issuers: Vec::new(),
         data_dir,
         listen: spot.api.parse()?,
+        has_client_port: true,
         peer_listen: Some(spot.peer.parse()?),
         advertise: None,
         peer_advertise: None,

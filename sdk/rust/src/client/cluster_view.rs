@@ -407,7 +407,8 @@ impl ClusterView {
         }
         let named: Vec<(u64, String)> = nodes
             .into_iter()
-            .filter(|node| !node.address.is_empty())
+            // A node must not direct this client to a socket of its own machine.
+            .filter(|node| !node.address.is_empty() && !super::node::is_socket(&node.address))
             .take(MAX_NODES)
             .map(|node| (node.node_id, url(&node.address, settings)))
             .collect();

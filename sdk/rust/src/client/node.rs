@@ -82,8 +82,13 @@ struct Connection {
     received: AtomicUsize,
 }
 
+/// Whether the address is that of a Unix socket, as a gateway has for its embedded store.
+pub(super) fn is_socket(address: &str) -> bool {
+    address.starts_with("unix://")
+}
+
 impl Node {
-    /// Creates a node without connecting. `address` is `SCHEME://HOST:PORT`.
+    /// Creates a node without connecting. `address` is `SCHEME://HOST:PORT`, or `unix://PATH`.
     ///
     /// # Errors
     /// Why the address is invalid.
@@ -98,6 +103,8 @@ impl Node {
             }
             Some(_) | None => return Err(wrong(&"write http://HOST:PORT or https://HOST:PORT")),
         }
+        let endpoint =
+            if is_socket(address) { endpoint.origin(http::Uri::from_static("http://localhost")) } else { endpoint };
         let endpoint = endpoint
             .connect_timeout(settings.connect_timeout)
             .tcp_nodelay(true)
@@ -311,10 +318,11 @@ impl Node {
 
     async fn open_channel(&self) -> Result<GrpcChannel, tonic::transport::Error> {
         #[cfg(feature = "tls")]
-        let connecting = self.endpoint.connect_with_connector(self.connector.clone());
-        #[cfg(not(feature = "tls"))]
-        let connecting = self.endpoint.connect();
-        Ok(InterceptedService::new(connecting.await?, self.auth.clone()))
+        if !is_socket(&self.address) {
+            let channel = self.endpoint.connect_with_connector(self.connector.clone()).await?;
+            return Ok(InterceptedService::new(channel, self.auth.clone()));
+        }
+        Ok(InterceptedService::new(self.endpoint.connect().await?, self.auth.clone()))
     }
 }
 

@@ -60,10 +60,10 @@ pub struct Metric {
 }
 
 /// Metrics on one subject.
-#[cfg(test)]
 #[derive(Debug)]
 pub(crate) struct Section {
     /// Heading.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the reference pages have it"))]
     pub title: &'static str,
     /// The metrics.
     pub metrics: &'static [&'static Metric],
@@ -108,7 +108,7 @@ macro_rules! table {
             Metric { name: $text, kind: $kind, labels: &[$($label),*], help: $help };)*)*
 
         /// All metrics, in sections.
-        #[cfg(test)]
+        #[allow(dead_code, reason = "only the reference page reads those of the gateway")]
         pub(crate) static SECTIONS: &[$crate::base::telemetry::metrics::catalog::Section] = &[$($crate::base::telemetry::metrics::catalog::Section { title: $title, metrics: &[$(&$name),*] }),*];
     };
 }
@@ -336,8 +336,7 @@ table! {
 }
 
 /// All metrics, in the order of the reference page.
-#[cfg(test)]
-pub(crate) fn all() -> impl Iterator<Item = &'static Metric> {
+pub fn all() -> impl Iterator<Item = &'static Metric> {
     SECTIONS.iter().flat_map(|section| section.metrics.iter().copied())
 }
 
