@@ -99,7 +99,7 @@ async fn to_location(
     to: &Location,
     keep: usize,
 ) -> Result<Exit, CommandError> {
-    // Before anything else can fail. Nodes before 0.6.0 lack the method, and the backup itself reports other errors.
+    // Before anything else can fail. The backup itself reports an error of the node.
     let _ = node.admin().announce_backup(v1::AnnounceBackupRequest {}).await;
     match to {
         Location::Remote(url) => to_bucket(node, request, url, keep).await,
@@ -123,8 +123,12 @@ async fn to_bucket(
     let runtime = Handle::current();
     let backup = tokio::task::spawn_blocking(move || {
         let (run, stored) = transfer(&node, request, &bucket, &runtime)?;
-        runtime.block_on(confirm(&node, stored.manifest.created_unix_ms));
-        prune(run, &stored, keep)
+        let unrelated = run.unrelated();
+        let loss = unrelated.as_ref().ok().and_then(|found| found.unaccepted_loss);
+        runtime.block_on(confirm(&node, stored.manifest.created_unix_ms, loss));
+        let unrelated = unrelated.context("the backup is complete, but older ones were not removed")?;
+        prune(run, &stored, keep)?;
+        report_unrelated(&unrelated.backups, loss)
     });
     backup.await.context("the backup has failed")?
 }
@@ -187,10 +191,7 @@ fn prune(
         "{url} is complete, with {size}, of which {} were sent and verified\n",
         output::bytes(*sent_bytes)
     ))?;
-    let pruned = run.unrelated().and_then(|unrelated| {
-        warn_of_unrelated(&unrelated);
-        run.prune(&manifest.cluster_id, keep, limits::BUCKET_RUN_IDLE_MS)
-    });
+    let pruned = run.prune(&manifest.cluster_id, keep, limits::BUCKET_RUN_IDLE_MS);
     let pruned = pruned.context("the backup is complete, but older ones were not removed")?;
     output::emit(&format!("older backups removed: {}\n", pruned.backups))?;
     if let Some(mark) = pruned.deferred_by {
@@ -233,24 +234,33 @@ async fn to_folder(
         "{} is complete and verified, with {size}; older backups removed: {removed}\n",
         file.display()
     ))?;
-    confirm(node, created_unix_ms).await;
     let unrelated = backup::unrelated_to(&file).with_context(|| format!("cannot read {name}"))?;
-    warn_of_unrelated(&unrelated.iter().map(|file| file.display().to_string()).collect::<Vec<_>>());
-    Ok(Exit::Ok)
+    confirm(node, created_unix_ms, unrelated.unaccepted_loss).await;
+    let names = Vec::from_iter(unrelated.backups.iter().map(|file| file.display().to_string()));
+    report_unrelated(&names, unrelated.unaccepted_loss)
 }
 
-fn warn_of_unrelated(backups: &[String]) {
-    let Some(newest) = backups.last() else { return };
+fn report_unrelated(backups: &[String], loss: Option<u64>) -> Result<Exit, CommandError> {
+    let Some(newest) = backups.last() else { return Ok(Exit::Ok) };
+    if loss.is_some() {
+        return Err(anyhow!(
+            "the node was started on older data, and has lost keys that {newest} has: restore that backup, or seal the \
+             keys and run `holdfast ctl accept-loss` (docs/operations/outdated-data.md#the-whole-cluster-went-back)"
+        )
+        .into());
+    }
     output::emit_stderr(&format!(
         "holdfast: warning: the backups of another cluster with the same id stay ({}, the newest is {newest}). If this \
-         cluster has started empty or on an older snapshot, it grants their keys again: stop the callers and restore. \
+         cluster was created anew, it grants their keys again: stop the callers and restore. \
          Otherwise delete those backups (docs/operations/backups.md#another-cluster-with-the-same-id)",
         backups.len()
     ));
+    Ok(Exit::Ok)
 }
 
-async fn confirm(node: &NodeConnection, created_unix_ms: u64) {
-    let confirmed = node.response(node.admin().confirm_backup(v1::ConfirmBackupRequest { created_unix_ms }).await);
+async fn confirm(node: &NodeConnection, created_unix_ms: u64, loss_at_origin: Option<u64>) {
+    let request = v1::ConfirmBackupRequest { created_unix_ms, loss_at_origin };
+    let confirmed = node.response(node.admin().confirm_backup(request).await);
     if let Err(CommandError { error, .. }) = confirmed {
         output::emit_stderr(&format!("holdfast: warning: the node's metric does not count this backup: {error:#}"));
     }

@@ -9,6 +9,7 @@ use crate::base::ids::{PartitionId, RegionName};
 use crate::base::platform;
 use crate::region::Region;
 use crate::region::failure::{Failure, from_propose_error, storage_failure, unexpected_reply};
+use crate::rules::cluster_config::positions::PositionOrigin;
 use crate::rules::cluster_config::regions::{RegionState, is_created};
 use crate::storage::backup::BackupOrigin;
 use crate::storage::store::{self, LiveCopy};
@@ -62,7 +63,17 @@ impl Backups<'_> {
         let keys: Vec<_> = groups.flat_map(|group| group.state().cluster_keys.to_vec()).collect();
         let tracker = self.region.peers.runs();
         let log_end = tracker.mark().map_or(0, |mark| mark.log_end);
-        Ok(BackupOrigin::new(&keys, &identity.unwrap_or_default().disk, &tracker.to_stored().runs, log_end))
+        let (disk, positions_from) = (identity.unwrap_or_default().disk, self.region.cluster_config().losses.origin.0);
+        Ok(BackupOrigin::new(&keys, &disk, &tracker.to_stored().runs, log_end, positions_from))
+    }
+
+    /// Stops every tenant, because an earlier backup has keys that this node has lost. Does nothing if the positions no longer
+    /// have that origin: then an operator has accepted the loss.
+    pub(crate) fn report_loss(self, origin: PositionOrigin) {
+        if origin.exists() && origin == self.region.cluster_config().losses.origin {
+            let tenants = self.region.usage().by_tenant().into_keys().map(|tenant| (origin, tenant));
+            self.region.keys().clients_ahead.unrecorded.send_modify(|stopped| stopped.extend(tenants));
+        }
     }
 
     /// Records that a backup is being tried, so that its failure raises the alert.

@@ -25,6 +25,7 @@ use crate::reports::governance::exercises::drill_target;
 use crate::router::cluster::ChangeError;
 use crate::router::membership_changes::Member;
 use crate::rules::cluster_config::audit::AuditAction;
+use crate::rules::cluster_config::positions::PositionOrigin;
 
 #[tonic::async_trait]
 impl Admin for Services {
@@ -293,6 +294,9 @@ impl Admin for Services {
         &self,
         request: Request<v1::ConfirmBackupRequest>,
     ) -> GrpcResult<v1::ConfirmBackupResponse> {
+        if let Some(origin) = request.get_ref().loss_at_origin {
+            self.router.region().backups().report_loss(PositionOrigin(origin));
+        }
         self.router.region().backups().confirm(request.get_ref().created_unix_ms).await.map_err(ApiError::from)?;
         Ok(Response::new(v1::ConfirmBackupResponse {}))
     }

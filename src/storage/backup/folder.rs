@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, NaiveDateTime};
 
+use super::Unrelated;
 use super::reader::{manifest_of, stored_manifest_of};
 use crate::base::clock;
 
@@ -74,7 +75,7 @@ impl BackupFolder {
         let cluster_of = |backup: &Path| manifest_of(backup).map(|manifest| manifest.cluster_id);
         let cluster = cluster_of(&new);
         let mut others = backups_in(&self.path)?;
-        others.retain(|other| !unrelated.contains(other));
+        others.retain(|other| !unrelated.backups.contains(other));
         // The new one is kept also if the clock was set back.
         others.retain(|other| *other != new && cluster_of(other).is_some_and(|of| Some(of) == cluster));
         others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
@@ -95,8 +96,10 @@ pub fn backups_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The backups beside this one that another cluster with the same id has made, the oldest first.
-pub(crate) fn unrelated_to(backup: &Path) -> io::Result<Vec<PathBuf>> {
-    let Some((folder, manifest)) = backup.parent().zip(stored_manifest_of(backup)) else { return Ok(Vec::new()) };
+pub(crate) fn unrelated_to(backup: &Path) -> io::Result<Unrelated<PathBuf>> {
+    let Some((folder, manifest)) = backup.parent().zip(stored_manifest_of(backup)) else {
+        return Ok(Unrelated::default());
+    };
     let others = backups_in(folder)?.into_iter().filter(|other| other != backup);
     let others = others.filter_map(|other| stored_manifest_of(&other).map(|manifest| (other, manifest)));
     Ok(manifest.divide(others.collect()).unrelated)

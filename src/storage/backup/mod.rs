@@ -32,6 +32,7 @@ pub(crate) use self::folder::BackupFolder;
 pub use self::folder::backups_in;
 pub(crate) use self::folder::unrelated_to;
 pub(crate) use self::origin::BackupOrigin;
+pub(crate) use self::origin::Unrelated;
 pub use self::reader::check;
 pub(crate) use self::reader::discard;
 pub(crate) use self::reader::{manifest_of, unpack};

@@ -33,6 +33,9 @@ struct DiskHistory {
     /// Its last runs, each with its number, its random id, and the end of the log at its start.
     runs: Vec<[u64; 3]>,
     log_end: u64,
+    /// The origin of the cluster's positions. It changes when an operator accepts a loss.
+    #[serde(default)]
+    positions_from: u64,
 }
 
 impl DiskHistory {
@@ -65,13 +68,20 @@ pub(super) struct StoredManifest {
 pub(super) struct SameId<Name> {
     /// Those of the same cluster, or of the one that it was restored from.
     pub(super) own: Vec<Name>,
-    /// Those whose data the given backup may lack.
-    pub(super) unrelated: Vec<Name>,
+    pub(super) unrelated: Unrelated<Name>,
+}
+
+/// The backups whose data a given one may lack.
+#[derive(Default)]
+pub(crate) struct Unrelated<Name> {
+    pub(crate) backups: Vec<Name>,
+    /// The origin of positions, if one of those shows that the node has gone back in time and no operator has accepted that.
+    pub(crate) unaccepted_loss: Option<u64>,
 }
 
 impl BackupOrigin {
     /// `disk` is the random name of the data directory, which the oldest directories lack.
-    pub(crate) fn new(keys: &[ClusterKey], disk: &str, runs: &[Run], log_end: u64) -> Self {
+    pub(crate) fn new(keys: &[ClusterKey], disk: &str, runs: &[Run], log_end: u64, positions_from: u64) -> Self {
         let runs = runs.iter().map(|run| [run.number, run.id, run.log_start]).collect();
         let values = keys.iter().map(|key| key.secret.as_slice()).chain([disk.as_bytes()]);
         let digest = |value: &[u8]| hex(Sha256::new_with_prefix("holdfast backup origin").chain_update(value));
@@ -79,7 +89,7 @@ impl BackupOrigin {
         Self {
             digests: values.filter(|value| !value.is_empty()).map(digest).collect(),
             founded_unix_ms: founded.filter(|unix_ms| *unix_ms > 0),
-            history: Some(DiskHistory { disk: hex(Sha256::new_with_prefix(disk)), runs, log_end }),
+            history: Some(DiskHistory { disk: hex(Sha256::new_with_prefix(disk)), runs, log_end, positions_from }),
         }
     }
 }
@@ -97,7 +107,8 @@ impl StoredManifest {
     /// Divides other backups, which are given with the oldest first. Those with another cluster id are omitted.
     pub(super) fn divide<Name>(&self, others: Vec<(Name, Self)>) -> SameId<Name> {
         let mut digests: BTreeSet<String> = self.origin.iter().flat_map(|origin| origin.digests.clone()).collect();
-        let mut divided = SameId { own: Vec::new(), unrelated: Vec::new() };
+        let mut divided =
+            SameId { own: Vec::new(), unrelated: Unrelated { backups: Vec::new(), unaccepted_loss: None } };
         // From the newest back, so that each backup links this one to the keys and the node before it.
         for (name, other) in others.into_iter().rev() {
             if other.content.cluster_id != self.content.cluster_id {
@@ -107,8 +118,12 @@ impl StoredManifest {
                 (Some(ours), Some(theirs)) => {
                     let histories = ours.history.as_ref().zip(theirs.history.as_ref());
                     let is_earlier = other.content.created_unix_ms <= self.content.created_unix_ms;
-                    let is_lost = is_earlier && histories.is_some_and(|(ours, theirs)| ours.lacks(theirs));
-                    !digests.is_disjoint(&theirs.digests) && !is_lost
+                    let lost = histories.filter(|(ours, theirs)| is_earlier && ours.lacks(theirs));
+                    if let Some((ours, _)) = lost.filter(|(ours, theirs)| theirs.positions_from >= ours.positions_from)
+                    {
+                        divided.unrelated.unaccepted_loss = Some(ours.positions_from);
+                    }
+                    !digests.is_disjoint(&theirs.digests) && lost.is_none()
                 }
                 (Some(BackupOrigin { founded_unix_ms: Some(founded), .. }), None) => {
                     other.content.created_unix_ms >= *founded
@@ -119,7 +134,7 @@ impl StoredManifest {
                 digests.extend(other.origin.into_iter().flat_map(|origin| origin.digests));
                 divided.own.insert(0, name);
             } else {
-                divided.unrelated.insert(0, name);
+                divided.unrelated.backups.insert(0, name);
             }
         }
         divided
@@ -152,7 +167,7 @@ mod tests {
         let of = |digests: [&str; 2]| backup(1, 1, &json!({ "digests": digests }));
         let others = [["key 1", "disk a"], ["key x", "disk x"], ["key 3", "disk a"]].map(of);
         let divided = of(["key 3", "disk b"]).divide(others.into_iter().enumerate().collect());
-        assert_eq!((divided.own, divided.unrelated), (vec![0, 2], vec![1]));
+        assert_eq!((divided.own, divided.unrelated.backups), (vec![0, 2], vec![1]));
     }
 
     #[test]
@@ -166,7 +181,7 @@ mod tests {
         let others = [of(1, "a", &[first], 40), of(2, "a", &[first], 60), of(3, "a", &[first, lost], 95)];
         let others = others.into_iter().chain([of(4, "b", &[lost], 99), of(5, "a", &[first, returned], 70)]);
         let divided = of(6, "a", &[first, returned], 900).divide(others.enumerate().collect());
-        assert_eq!((divided.own, divided.unrelated), (vec![0, 3, 4], vec![1, 2]));
+        assert_eq!((divided.own, divided.unrelated.backups), (vec![0, 3, 4], vec![1, 2]));
     }
 
     #[test]
@@ -176,7 +191,7 @@ mod tests {
             [(900, founded(15), false), (5, founded(3), true), (5, Value::Null, false), (900, Value::Null, true)]
         {
             let divided = backup(20, position, &origin).divide(vec![("old", backup(10, 100, &Value::Null))]);
-            assert_eq!(divided.unrelated.is_empty(), is_own, "{position} {origin}");
+            assert_eq!(divided.unrelated.backups.is_empty(), is_own, "{position} {origin}");
         }
     }
 }

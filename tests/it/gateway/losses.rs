@@ -133,6 +133,31 @@ async fn a_node_on_a_snapshot_of_its_volume_repeats_no_effect() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_shows_a_snapshot_that_no_client_has_noticed() -> anyhow::Result<()> {
+    let mut shop = Shop::open().await?;
+    let snapshot = shop.place.root().join("snapshot");
+    shop.node.pause()?;
+    copy(shop.place.data(), &snapshot).await?;
+    shop.node.signal(rustix::process::Signal::CONT)?;
+    shop.charge_all("executed").await?;
+    ctl(&shop.place, "backup --to backups").await?;
+    shop.node.kill()?;
+    std::fs::remove_dir_all(shop.place.data())?;
+    std::fs::rename(&snapshot, shop.place.data())?;
+    shop.gateway =
+        Gateway::start(&shop.place, &["--config", &shop.place.root().join("gateway.toml").to_string_lossy()]).await?;
+    shop.node = shop.start.run_secured().await?;
+
+    let refusal = ctl(&shop.place, "backup --to backups").await.err().map(|error| error.to_string());
+    shop.charge_all("in-doubt").await?;
+    ensure!(refusal.is_some_and(|refusal| refusal.contains("started on older data")));
+    shop.reconcile().await?;
+    ctl(&shop.place, "backup --to backups").await?;
+    ensure!(shop.charge("newer").await? == "executed flagged", "the accepted loss stops nothing again");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_volume_is_missing_repeats_no_effect() -> anyhow::Result<()> {
     let mut shop = Shop::open().await?;
     shop.charge_all("executed").await?;

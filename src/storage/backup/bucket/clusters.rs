@@ -31,7 +31,7 @@ fn newest_of_each(mut backups: Vec<NamedIndex>) -> Vec<ClusterBackup> {
     let last = backups.last().map(|(_, index)| index.manifest.clone());
     while let Some((name, newest)) = backups.pop() {
         let manifests = backups.iter().map(|(name, index)| (name.clone(), index.manifest.clone())).collect();
-        let unrelated: Vec<String> = newest.manifest.divide(manifests).unrelated;
+        let unrelated: Vec<String> = newest.manifest.divide(manifests).unrelated.backups;
         backups.retain(|(name, _)| unrelated.contains(name));
         let bytes = newest.files.iter().map(|stored| stored.file.bytes).sum();
         clusters.push(ClusterBackup {

@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Bucket, BucketError, DATA};
 use crate::base::limits;
+use crate::storage::backup::Unrelated;
 use crate::storage::backup::origin::StoredManifest;
 use crate::storage::backup::{ArchivedFile, Manifest, hex};
 
@@ -90,7 +91,7 @@ impl Bucket {
     }
 
     /// The backups that another cluster with the same id as that of `backup` has made, the oldest first.
-    pub(crate) fn unrelated_to(&self, backup: &str) -> Result<Vec<String>, BucketError> {
+    pub(crate) fn unrelated_to(&self, backup: &str) -> Result<Unrelated<String>, BucketError> {
         let others = self.indexes_except(backup)?.into_iter().map(|(name, index)| (name, index.manifest)).collect();
         Ok(self.index(backup)?.manifest.divide(others).unrelated)
     }

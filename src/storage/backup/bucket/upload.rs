@@ -13,6 +13,7 @@ use super::index::{BackupIndex, StoredFile, backup_name, encode, run_name};
 use super::reuse::KnownTable;
 use super::{Bucket, BucketError, RUNNING, SENT};
 use crate::base::limits;
+use crate::storage::backup::Unrelated;
 use crate::storage::backup::partial::{PartialManifest, TAIL_BYTES, table_id};
 use crate::storage::backup::{MANIFEST, Manifest, hex, is_data_file};
 
@@ -70,8 +71,9 @@ impl BackupRun {
     }
 
     /// Once this backup is stored: the URLs of those that another cluster with the same id has made.
-    pub(crate) fn unrelated(&self) -> Result<Vec<String>, BucketError> {
-        Ok(self.bucket.unrelated_to(&backup_name(&self.name))?.iter().map(|name| self.bucket.url_of(name)).collect())
+    pub(crate) fn unrelated(&self) -> Result<Unrelated<String>, BucketError> {
+        let found = self.bucket.unrelated_to(&backup_name(&self.name))?;
+        Ok(Unrelated { backups: found.backups.iter().map(|name| self.bucket.url_of(name)).collect(), ..found })
     }
 
     /// Stores the files of a partial archive, reads them back, checks that all others exist, and writes the index.
