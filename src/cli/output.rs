@@ -1,6 +1,9 @@
 //! Writes to stdout and formats values. A reader that closed the pipe (`| head`) is not an error.
 
+use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 
@@ -30,6 +33,21 @@ impl Output {
         }
         Ok(Exit::Ok)
     }
+}
+
+/// Lets only its owner read the file that stdout is redirected to, before a secret is written there: a shell creates it
+/// readable by everyone. A file that is closed to others already keeps its mode, since its group may need it.
+pub(crate) fn make_stdout_private() {
+    let restrict = || -> io::Result<()> {
+        let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let metadata = file.metadata()?;
+        if metadata.is_file() && metadata.mode() & 0o007 != 0 {
+            file.set_permissions(Permissions::from_mode(0o600))?;
+        }
+        Ok(())
+    };
+    // A file of another user has the mode that this user has chosen.
+    let _not_ours = restrict();
 }
 
 /// Writes text to stdout unchanged.

@@ -49,6 +49,7 @@ pub(crate) async fn end(backup: Child) -> anyhow::Result<(bool, String)> {
 pub(crate) async fn back_up(address: SocketAddr, file: &Path) -> anyhow::Result<()> {
     let (is_complete, messages) = end(start(address, file, &["--max-speed", "1GiB"])?).await?;
     ensure!(is_complete && messages.contains("the backup is complete"), "{messages}");
+    ensure!(file.metadata()?.permissions().mode() & 0o007 == 0, "other users can read the responses");
     Ok(())
 }
 

@@ -32,7 +32,7 @@ const BUSY_PAUSE: Duration = Duration::from_secs(1);
 Examples:
   holdfast ctl backup --to s3://backups/holdfast
   holdfast ctl backup --to /var/backups/holdfast --keep 24
-  (umask 077; holdfast ctl backup > holdfast.tar)
+  holdfast ctl backup > holdfast.tar
   holdfast restore --check holdfast.tar
   holdfast ctl backup --max-speed 200MiB | ssh backup@10.0.0.9 'umask 077; cat > holdfast.tar'
 
@@ -58,7 +58,7 @@ pub(super) struct Backup {
 pub(super) fn run(common: &CommonArgs, backup: &Backup) -> Result<Exit, CommandError> {
     if backup.to.is_none() && io::stdout().is_terminal() {
         let redirect = "a backup is a tar file: set --to DIR, or redirect it, as in \
-            `(umask 077; holdfast ctl backup > holdfast.tar)`";
+            `holdfast ctl backup > holdfast.tar`";
         return Err(CommandError::usage(anyhow!(redirect)));
     }
     let request = v1::BackupRequest { max_bytes_per_second: Some(backup.max_speed) };
@@ -203,6 +203,7 @@ fn prune(
 }
 
 async fn to_stdout(node: &NodeConnection, chunks: Streaming<v1::BackupChunk>) -> Result<Exit, CommandError> {
+    output::make_stdout_private();
     let stdout = io::stdout().as_fd().try_clone_to_owned().context("cannot write to stdout")?;
     let bytes = write(node, chunks, stdout.into(), "stdout").await.map_err(|CommandError { exit, error }| {
         CommandError { exit, error: error.context("the backup is incomplete, delete what was written") }

@@ -132,6 +132,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, command: TokenCom
                 created.name,
                 expiry(&created)
             ));
+            output::make_stdout_private();
             output.print(&format!("{token}\n"), &output::merge_json(document(&created), json!({ "token": token })))
         }
         TokenCommand::Bind { credential, bound, expires } => {
