@@ -187,9 +187,10 @@ func errorOfOutcome(response *pb.ReserveResponse) error {
 			"a failure. Keep the key, and check for the effect, or wait until the outcome is resolved",
 			outcome.OutcomeUnknown.GetAttempt())
 	case *pb.ReserveResponse_InDoubt:
-		return refuse(CodeInDoubt, "a region that has failed may have executed an earlier request with this key. This "+
-			"request was not executed: retry with the same key until that region returns or is declared lost. Use a "+
-			"new key only if this operation was never sent before").after(duration(outcome.InDoubt.GetRetryAfterMs()))
+		return refuse(CodeInDoubt, "an earlier request with this key may have been executed by a region that has failed, "+
+			"or before the store lost data. This request was not executed: retry with the same key "+
+			"until that region returns or is declared lost, or an operator runs `holdfast ctl "+
+			"accept-loss`. Use a new key only if this operation was never sent before").after(duration(outcome.InDoubt.GetRetryAfterMs()))
 	case *pb.ReserveResponse_Superseded:
 		return refuse(CodeSuperseded, "this region is in epoch %d, which is older than that of the key. The request "+
 			"was not executed: retry with the same key in another region", outcome.Superseded.GetEpoch()).after(0)

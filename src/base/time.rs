@@ -141,9 +141,26 @@ pub(crate) fn advance(log_time: LogTime, clock_unix_ms: u64, lead_ms: u64, accep
     Advance { to: log_time.max(LogTime::from_unix_ms(reading.unwrap_or_default())), is_clock_ahead }
 }
 
+/// The size of a jump that is not accepted, as this clock reading shows it. A clock that is a little slower does not lower
+/// it: otherwise log time would gain the difference each time a faster leader follows a slower one.
+pub(crate) fn next_lead(lead_ms: u64, log_time: LogTime, clock_unix_ms: u64) -> u64 {
+    let shown = clock_unix_ms.saturating_sub(log_time.unix_ms());
+    if lead_ms.saturating_sub(shown) > crate::base::limits::MAX_CLOCK_JUMP_MS { shown } else { shown.max(lead_ms) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leaders_with_different_clocks_gain_no_log_time() {
+        let (mut log_time, mut lead_ms) = (LogTime(1), 0);
+        for clock in [9_000_000, 8_000_000, 9_000_000, 8_000_000, 9_000_005] {
+            log_time = advance(log_time, clock, lead_ms, false).to;
+            lead_ms = next_lead(lead_ms, log_time, clock);
+        }
+        assert_eq!(log_time, LogTime(6));
+    }
 
     #[test]
     fn a_span_parses_what_it_displays() {

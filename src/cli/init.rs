@@ -14,7 +14,7 @@ use crate::storage::store;
 Examples:
   holdfast init --data-dir /var/lib/holdfast
 
-Run it once, on the machine of one node, before or after the nodes start. A new cluster knows no key, so keep this command \
+Run it once, on the machine of one node, before or after the nodes start, with no reboot in between. A new cluster knows no key, so keep this command \
 out of scripts that restart or redeploy nodes. If a cluster has lost its data, use `holdfast restore`.")]
 pub(crate) struct Init {
     /// Data directory of the node. It has to be empty, and is created if it is missing

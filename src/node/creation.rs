@@ -37,7 +37,7 @@ enum Finding {
 }
 
 /// Waits until the node has data, may create its cluster, or finds that the cluster exists. Writes nothing into an empty
-/// directory meanwhile, so that a volume can still be mounted there, or a backup restored. Returns the settings to start with.
+/// directory meanwhile, so that a volume can still be mounted there, or the node stopped for a restore. Returns the settings to start with.
 ///
 /// # Errors
 /// If the permission cannot be written.
@@ -115,6 +115,16 @@ fn log_wait(path: &Path, failures: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_permission_of_an_earlier_boot_creates_no_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        store::permit_creation(folder.path()).unwrap();
+        assert!(store::may_create_cluster(folder.path()));
+        let earlier = [b"other".as_slice(), &crc32c::crc32c(b"other").to_be_bytes()].concat();
+        std::fs::write(folder.path().join("create-cluster"), earlier).unwrap();
+        assert!(!store::may_create_cluster(folder.path()));
+    }
 
     #[test]
     fn only_the_permission_of_a_cluster_that_does_not_exist_yet_is_taken_over() {

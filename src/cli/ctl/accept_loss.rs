@@ -14,7 +14,7 @@ use crate::cli::output::{self, Output};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 It says what is lost, and asks once. Run `holdfast reconcile --seal` before: any other request that the cluster has forgotten \
-runs again when it is retried. A restored cluster takes this command only on its Unix socket, or with a token that was created \
+runs again when it is retried. With auth, a restored cluster takes this command only on its Unix socket, or with a token that was created \
 there.")]
 pub(super) struct AcceptLoss {
     #[command(flatten)]
@@ -66,9 +66,7 @@ async fn consequences(node: &NodeConnection, waiting: &v1::AcceptLossResponse) -
     let names = Vec::from_iter(token::list(node).await?.into_iter().map(|credential| credential.name));
     if !names.is_empty() {
         let names = humanize::first_of(&names);
-        lines.push(format!(
-            "* A token that was REVOKED since is valid again. Check `holdfast ctl token list`: {names}."
-        ));
+        lines.push(format!("* A token that was REVOKED since is valid again. These tokens are valid now: {names}."));
     }
     Ok(lines.join("\n"))
 }

@@ -52,10 +52,11 @@ holdfast reconcile [OPTIONS] --tenant <TENANT> --endpoint <NAME> --effects <FILE
 #[command(after_help = "\
 Examples:
   holdfast reconcile --tenant shop --endpoint 'POST /v1/charges' \\
-      --from 2026-11-24 --to 2026-11-25 --effects bank.csv --keep '*' --plan plan.csv
+      --from 2026-11-24 --to 2026-11-25 --effects bank.csv --plan plan.csv
   holdfast reconcile --apply plan.csv --actor ada --reason 'incident 41'
   holdfast reconcile --seal --tenant shop --endpoint 'POST /v1/charges' \\
       --effects bank.csv --keep Status=Paid,Refunded --skip Status=Failed \\
+      --time-column Created --lost-at 2026-11-24T08:00:00Z \\
       --actor ada --reason 'restore, incident 41' --dry-run
 
 A key is released only if the last line of the effects file declares it complete, with --margin, and with \

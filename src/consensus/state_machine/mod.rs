@@ -44,7 +44,7 @@ use crate::base::clock::{self, Monotonic};
 use crate::base::ids::RegionName;
 use crate::base::limits;
 use crate::base::telemetry::metrics;
-use crate::base::time::{LogTime, advance};
+use crate::base::time::{LogTime, advance, next_lead};
 use crate::consensus::state_machine::record_cache::RecordCache;
 use crate::consensus::state_machine::usage_delta::UsageDelta;
 use crate::rules::cluster_config;
@@ -166,7 +166,7 @@ impl StateMachine {
         if !advanced.is_clock_ahead {
             self.state.clock_lead_ms = 0;
         } else if batch.operations.contains(&LogOperation::FollowElapsedTime) {
-            self.state.clock_lead_ms = batch.clock_unix_ms.saturating_sub(advanced.to.unix_ms());
+            self.state.clock_lead_ms = next_lead(self.state.clock_lead_ms, advanced.to, batch.clock_unix_ms);
         }
         self.unwritten.batch.reserve(batch.operations.len().saturating_mul(USUAL_OPERATION_BYTES));
         self.unwritten.changes.reserve(batch.operations.len());

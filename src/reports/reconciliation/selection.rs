@@ -98,7 +98,7 @@ impl Selection {
         for (name, column) in &mut self.columns {
             let value = cells.text(name)?;
             column.is_in_file |= value.is_some();
-            is_skipped = is_skipped || column.skip(&value.unwrap_or_default());
+            is_skipped |= column.skip(&value.unwrap_or_default());
         }
         Ok(is_skipped)
     }

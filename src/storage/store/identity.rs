@@ -16,7 +16,7 @@ use crate::storage::codec::{self, keys, pb};
 /// The database's directory inside the data directory.
 pub(super) const DATABASE: &str = "db";
 const FILE: &str = "identity";
-/// The file that permits a node to create its cluster. Only its existence counts.
+/// The file that permits a node to create its cluster. It names the boot of the machine in which it was written.
 const PERMISSION: &str = "create-cluster";
 /// Format of the file once a single-region cluster can be expanded. The content is that of the first format, but an
 /// older version would not replicate changes to other regions, so it must not open the directory.
@@ -128,9 +128,14 @@ pub(crate) fn has_store(path: &Path) -> bool {
     [FILE, DATABASE].iter().any(|name| path.join(name).try_exists().unwrap_or(true))
 }
 
-/// Whether the node of this directory may create its cluster.
+/// Whether the node of this directory may create its cluster. Until the node has begun, the permission ends with a reboot:
+/// one that was written before the volume was mounted stays below it, and would show whenever the volume is missing.
 pub(crate) fn may_create_cluster(path: &Path) -> bool {
-    path.join(PERMISSION).exists()
+    checked_file::read(path, PERMISSION).is_ok_and(|boot| boot.is_some_and(|boot| boot == boot_id() || has_store(path)))
+}
+
+fn boot_id() -> Vec<u8> {
+    std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
 /// Permits the node of this directory to create its cluster. Creates the directory if it is missing.
@@ -139,7 +144,10 @@ pub(crate) fn may_create_cluster(path: &Path) -> bool {
 /// If the disk fails.
 pub(crate) fn permit_creation(path: &Path) -> Result<(), StoreError> {
     std::fs::create_dir_all(path).map_err(|error| disk_error(path, &error))?;
-    checked_file::write(path, PERMISSION, &[])
+    checked_file::write(path, PERMISSION, &boot_id())?;
+    // Root may have written it for the user of the node.
+    std::fs::set_permissions(path.join(PERMISSION), Permissions::from_mode(0o644))
+        .map_err(|error| disk_error(path, &error))
 }
 
 /// Removes the permission to create a cluster.

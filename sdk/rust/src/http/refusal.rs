@@ -287,9 +287,9 @@ impl Refusal {
                  key, and check for the effect, or wait until the outcome is resolved"
             ),
             Self::InDoubt { .. } => {
-                "a region that has failed may have executed an earlier request with this key. This \
-                                     request was not executed: retry with the same key until that region returns or \
-                                     is declared lost. Use a new key only if this operation was never sent before"
+                "an earlier request with this key may have been executed by a region that has failed, or before the store \
+                 lost data. This request was not executed: retry with the same key until that region returns or is declared \
+                 lost, or an operator runs `holdfast ctl accept-loss`. Use a new key only if this operation was never sent before"
                     .to_owned()
             }
             Self::Superseded { epoch } => format!(

@@ -212,7 +212,7 @@ function detailOf(refusal: Refusal): string {
     case "outcome-unknown":
       return `attempt ${refusal.attempt} may have been executed, and its outcome is unknown: this is not a failure. Keep the key, and check for the effect, or wait until the outcome is resolved`;
     case "in-doubt":
-      return "a region that has failed may have executed an earlier request with this key. This request was not executed: retry with the same key until that region returns or is declared lost. Use a new key only if this operation was never sent before";
+      return "an earlier request with this key may have been executed by a region that has failed, or before the store lost data. This request was not executed: retry with the same key until that region returns or is declared lost, or an operator runs `holdfast ctl accept-loss`. Use a new key only if this operation was never sent before";
     case "superseded":
       return `this region is in epoch ${refusal.epoch}, which is older than that of the key. The request was not executed: retry with the same key in another region`;
     case "store-unavailable":

@@ -203,9 +203,10 @@ def of_outcome(outcome: model.NotGranted) -> Refusal:
             return Refusal("outcome-unknown", detail)
         case model.InDoubt(retry_after):
             detail = (
-                "a region that has failed may have executed an earlier request with this key. This request was not "
-                "executed: retry with the same key until that region returns or is declared lost. Use a new key only "
-                "if this operation was never sent before"
+                "an earlier request with this key may have been executed by a region that has failed, or before the "
+                "store lost data. This request was not executed: retry with the same key until that region returns "
+                "or is declared lost, or an operator runs `holdfast ctl accept-loss`. Use a new key only if this "
+                "operation was never sent before"
             )
             return Refusal("in-doubt", detail, retry_after)
         case model.Superseded(epoch):

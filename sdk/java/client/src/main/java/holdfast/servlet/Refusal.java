@@ -178,9 +178,10 @@ final class Refusal extends Exception {
             return new Refusal(
                     Problem.IN_DOUBT,
                     doubt.retryAfter(),
-                    "a region that has failed may have executed an earlier request with this key. This request "
-                            + "was not executed: retry with the same key until that region returns or is declared "
-                            + "lost. Use a new key only if this operation was never sent before");
+                    "an earlier request with this key may have been executed by a region that has failed, "
+                            + "or before the store lost data. This request was not executed: retry with the same "
+                            + "key until that region returns or is declared lost, or an operator runs `holdfast ctl "
+                            + "accept-loss`. Use a new key only if this operation was never sent before");
         }
         if (outcome instanceof Outcome.Superseded behind) {
             return new Refusal(
