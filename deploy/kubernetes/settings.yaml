@@ -27,5 +27,25 @@ data:
     auth = "require"
     on_lost_disk = "rejoin"
     region = "eu"
-    # A node with an empty volume waits for a member, and never creates a cluster.
+    # A node with an empty volume waits for a member, or for `holdfast init`.
     join = ["holdfast-1.holdfast-nodes.holdfast.svc:7401","holdfast-2.holdfast-nodes.holdfast.svc:7401","holdfast-3.holdfast-nodes.holdfast.svc:7401"]
+    region_file = "/etc/holdfast/settings/region.toml"
+  region.toml: |
+    cluster_id = "payments"
+    partitions = 16
+    tenants = "registered"
+    [[node]]
+    id = 1
+    region = "eu"
+    api = "holdfast-1.holdfast-nodes.holdfast.svc:7400"
+    peer = "holdfast-1.holdfast-nodes.holdfast.svc:7401"
+    [[node]]
+    id = 2
+    region = "eu"
+    api = "holdfast-2.holdfast-nodes.holdfast.svc:7400"
+    peer = "holdfast-2.holdfast-nodes.holdfast.svc:7401"
+    [[node]]
+    id = 3
+    region = "eu"
+    api = "holdfast-3.holdfast-nodes.holdfast.svc:7400"
+    peer = "holdfast-3.holdfast-nodes.holdfast.svc:7401"

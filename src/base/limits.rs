@@ -21,7 +21,7 @@ pub use self::background::*;
 pub(crate) use self::console::*;
 pub(crate) use self::drill::*;
 pub(crate) use self::inventory::*;
-pub(crate) use self::issuers::*;
+pub use self::issuers::*;
 pub use self::overload::*;
 pub use self::protection::*;
 pub(crate) use self::read_audit::*;

@@ -78,7 +78,7 @@ impl GlobalGroups {
 
     /// Whether all groups are created, as far as this node has applied their logs.
     #[must_use]
-    pub(crate) fn is_initialized(&self) -> bool {
+    pub fn is_initialized(&self) -> bool {
         self.replicas.iter().all(|replica| !replica.group().members().nodes.is_empty())
     }
 
@@ -90,12 +90,12 @@ impl GlobalGroups {
 
     /// The replica of a partition's global group.
     #[must_use]
-    pub(crate) fn replica(&self, partition: PartitionId) -> Option<&Replica> {
+    pub fn replica(&self, partition: PartitionId) -> Option<&Replica> {
         self.replicas.get(usize::from(partition.0))
     }
 
     /// All replicas, ordered by partition.
-    pub(crate) fn replicas(&self) -> impl Iterator<Item = &Replica> {
+    pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.iter()
     }
 

@@ -19,7 +19,7 @@ pub struct Health<'a> {
 impl Health<'_> {
     /// Why this node cannot answer for some partitions, one line for each. `None` if it can for all.
     #[must_use]
-    pub(crate) fn problems(self) -> Option<String> {
+    pub fn problems(self) -> Option<String> {
         let lines: Vec<String> =
             self.region.partitions.iter().filter_map(|partition| self.partition_problem(partition)).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
@@ -37,7 +37,7 @@ impl Health<'_> {
     /// A node that replaces a lost one at the same address is ready once that has no vote any more. Until then the region
     /// lacks a voter, and a rolling restart must not go on.
     #[must_use]
-    pub(crate) fn readiness_problem(self) -> Option<String> {
+    pub fn readiness_problem(self) -> Option<String> {
         let of_groups = self.region.all_groups().filter(|group| group.stop_reason().is_none()).find_map(|group| {
             let (id, members) = (group.id(), group.members());
             if !members.nodes.contains_key(&self.region.node_id()) {

@@ -27,7 +27,7 @@ type FixedHomes = BTreeSet<(HomeId, Option<u32>)>;
 impl Health<'_> {
     /// The health of the cluster, as this node sees it now.
     #[must_use]
-    pub(crate) fn judgement(self) -> Judgement {
+    pub fn judgement(self) -> Judgement {
         health::judge(&self.facts())
     }
 

@@ -329,7 +329,7 @@ impl ConfigService {
     ///
     /// # Errors
     /// When there is no outcome; the failure says whether that is definite.
-    pub(crate) async fn change(
+    pub async fn change(
         &self,
         command: cluster_config::ConfigCommand,
         until: Monotonic,

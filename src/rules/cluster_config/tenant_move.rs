@@ -25,7 +25,7 @@ pub struct TenantMove {
 
 /// Why a caller gets no grant. The text follows the name of the tenant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum MoveRefusal {
+pub enum MoveRefusal {
     /// The caller asks only the secondary, which may lack the key.
     #[error("is being moved, or has moved, and this cluster may lack its keys: call cluster {primary}")]
     Secondary {

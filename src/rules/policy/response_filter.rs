@@ -42,7 +42,7 @@ const BLANKS: [char; 4] = [' ', '\t', '\n', '\r'];
 
 /// What the store omits of an endpoint's responses. The default omits nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ResponseFilter {
+pub struct ResponseFilter {
     /// Whether only the status is stored.
     pub outcome_only: bool,
     /// Omitted members of a JSON body.
@@ -66,7 +66,7 @@ impl ResponseFilter {
 
     /// Returns what is stored of a response: only its outcome, if members cannot be removed with certainty.
     #[must_use]
-    pub fn apply(&self, mut envelope: Envelope) -> Envelope {
+    pub(crate) fn apply(&self, mut envelope: Envelope) -> Envelope {
         if self.outcome_only {
             return outcome(envelope.status);
         }

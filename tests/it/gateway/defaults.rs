@@ -36,7 +36,7 @@ async fn user_data_in_a_path_reaches_neither_metrics_nor_the_record_of_a_complet
     const SECRETS: [&str; 2] = ["Zk3vQ9xLp2RmT7aB", "ada@example.com"];
     let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
     let data = format!("--data-dir={}", place.data().display());
-    let store = crate::harness::free_address()?;
+    let store = harness::free_address()?;
     let gateway = Gateway::embedded(&place, upstream.address, &[&data, &format!("--store-listen={store}")]).await?;
     for (number, secret) in SECRETS.iter().enumerate() {
         for status in ["executed", "replayed"] {
@@ -96,7 +96,7 @@ async fn an_embedded_store_has_no_port_unless_one_is_named() -> anyhow::Result<(
         let output = gateway.output();
         let printed = output.lines().find_map(|line| line.trim().strip_prefix("holdfast ctl")?.split_once(" --state"));
         let command = format!("{} ctl{}", crate::binary(), printed.context("no command")?.0);
-        let listed = std::process::Command::new("sh").args(["-c", &command]).output()?;
+        let listed = Command::new("sh").args(["-c", &command]).output()?;
         ensure!(String::from_utf8_lossy(&listed.stdout).contains("order-7"), "{listed:?}");
         gateway.stop().await?;
     }

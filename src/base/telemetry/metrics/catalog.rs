@@ -6,7 +6,7 @@
 
 /// Upper bounds of buckets, in ascending order, without the bucket of all larger values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Buckets {
+pub enum Buckets {
     /// In nanoseconds, but shown in seconds.
     Durations(&'static [u64]),
     /// Counts, or bytes.

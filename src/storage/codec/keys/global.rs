@@ -132,6 +132,13 @@ pub fn all(kind: GlobalRowKind) -> (Vec<u8>, Vec<u8>) {
     (vec![tag], vec![tag + 1])
 }
 
+/// The range of a home's streams.
+#[must_use]
+pub fn streams_of(home: &HomeId) -> (Vec<u8>, Vec<u8>) {
+    let until = |last: u8| [&[STREAM][..], home.as_str().as_bytes(), &[last]].concat();
+    (until(0), until(1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +178,9 @@ mod tests {
             stream_of("eu-2", 1, "eu", 0),
         ];
         assert!(ids.is_sorted() && ids.iter().map(stream).is_sorted());
+        let (start, end) = streams_of(&region("eu").home());
+        let of_eu = ids.iter().filter(|id| (&start..&end).contains(&&stream(id)));
+        assert_eq!(of_eu.count(), 4);
 
         let found = [(255, 9), (256, 0), (256, 1)].map(|(at, id)| (LogTime::from_unix_ms(at), TaskId([id; 16])));
         let marks = found.map(|(at, id)| open_task(at, id));
