@@ -96,8 +96,8 @@ def test_one_run_names_all_problems(shop: Shop) -> None:
     text = "effect,amount,key\nch_1,5,paid\n" + "fee,1,\n" * 50 + 'ch_2,"5\n"x,damaged\nch_3,5,lost\nTRAILER,53\n'
     shop.effects.write_text(text)
     code, printed = try_seal(shop)
-    assert (code, len(printed.splitlines())) == (2, 3)
-    assert all(part in printed for part in ["line 3:", "49 more lines", "line 53:", "line 56:"]), printed
+    assert (code, len(printed.splitlines())) == (2, 5)
+    assert all(part in printed for part in ["line 3:", "49 more lines", "line 53:", "line 56:", "--keep '*'"]), printed
     shop.effects.write_text(text.replace('"x', '"'))
     flags = ["--skip-keyless", "--skip", "effect=TRAILER", "--keep", "effect=*"]
     assert shop.seal(*flags)[0] == {"already_done": 1, "sealed": 2}

@@ -3,41 +3,33 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 
 use crate::acknowledged_keys::{self, AcknowledgedKey};
 use crate::backup;
 use crate::client::Client;
 use crate::cluster::{self, ClusterConfig};
-use crate::harness::{NodeCommand, TestFolder};
+use crate::harness::{NodeCommand, TestFolder, free_address};
 use crate::machine_faults::{Requirement, Strace, available};
 use crate::restore::{accept_loss, restore};
 
-/// Makes a backup. If that reports success, restores it and checks the keys. Returns whether it has reported success.
-async fn fails_or_has(
+/// Makes a backup in a folder, and returns whether it has reported success.
+async fn try_backup(node: SocketAddr, folder: &Path) -> anyhow::Result<bool> {
+    Ok(backup::end(backup::start(node, &folder.join("backup.tar"), &["--max-speed", "1GiB"])?).await?.0)
+}
+
+/// Restores that backup, and checks its keys. `start` runs a node on the folder `restored`.
+async fn expect_in_backup(
     keys: &[AcknowledgedKey],
-    node: SocketAddr,
     folder: &Path,
     gone: &[&str],
-) -> anyhow::Result<bool> {
-    let (file, data_dir) = (folder.join("backup.tar"), folder.join("restored"));
-    let (is_complete, _) = backup::end(backup::start(node, &file, &["--max-speed", "1GiB"])?).await?;
-    if is_complete {
-        restore(&data_dir, &[&["--from", &*file.to_string_lossy()], gone].concat()).await?;
-        let restored = match gone {
-            [] => NodeCommand::new(&data_dir),
-            _ => NodeCommand::new(&data_dir)
-                .server()
-                .without("--region")
-                .flag("--node-id", 1)
-                .flag("--join", "127.0.0.1:9")
-                .flag("--peer-listen", "127.0.0.1:0"),
-        };
-        let restored = restored.run().await?;
-        accept_loss(restored.address()).await?;
-        acknowledged_keys::expect_all(restored.address(), keys).await?;
-    }
-    Ok(is_complete)
+    start: NodeCommand,
+) -> anyhow::Result<()> {
+    let file = folder.join("backup.tar");
+    restore(&folder.join("restored"), &[&["--from", &*file.to_string_lossy()], gone].concat()).await?;
+    let restored = start.run().await?;
+    accept_loss(restored.address()).await?;
+    acknowledged_keys::expect_all(restored.address(), keys).await
 }
 
 /// Fails the first call of each kind in every thread, then the second, and so on until a backup makes no further one.
@@ -52,12 +44,16 @@ async fn an_error_at_any_step_fails_the_backup_or_loses_no_key() -> anyhow::Resu
     {
         for step in 1.. {
             let place = TestFolder::new()?;
-            let node = place.start().run().await?;
+            let mut node = place.start().run().await?;
             let keys = acknowledged_keys::fill(&Client::grpc(node.address())?, 0..40, &[100, 60_000]).await?;
             let strace = Strace::inject(node.pid(), calls, &format!("error={error}:when={step}"), place.root()).await?;
-            let result = fails_or_has(&keys, node.address(), place.root(), &[]).await;
-            let is_complete = result.map_err(|error| error.context(format!("{calls} {step}")))?;
+            let is_complete = try_backup(node.address(), place.root()).await?;
             strace.detach()?;
+            node.kill()?;
+            if is_complete {
+                let start = NodeCommand::new(&place.root().join("restored"));
+                expect_in_backup(&keys, place.root(), &[], start).await.with_context(|| format!("{calls} {step}"))?;
+            }
             failures += u32::from(!is_complete);
             if !std::fs::read_to_string(place.root().join("strace.log"))?.contains("(INJECTED)") {
                 ensure!(
@@ -82,8 +78,14 @@ async fn a_sync_that_stalls_and_then_fails_leaves_no_backup_that_lacks_keys() ->
         let (address, pid) = (cluster.addresses(1)?.api, cluster.process(1)?.pid());
         let _strace = Strace::inject(pid, "fdatasync", "error=EIO:delay_enter=2000000:when=1", cluster.root()).await?;
         let keys = acknowledged_keys::fill(&Client::grpc(address)?, 0..40, &[100]).await?;
-        fails_or_has(&keys, address, cluster.root(), &["--gone", "2,3"]).await?;
-        cluster.kill(1)
+        let is_complete = try_backup(address, cluster.root()).await?;
+        (1..=3).try_for_each(|node| cluster.reap(node))?;
+        if is_complete {
+            let start = NodeCommand::member(&cluster.root().join("restored"), free_address()?).flag("--node-id", 1);
+            let start = start.flag("--join", free_address()?).flag("--peer-listen", free_address()?);
+            expect_in_backup(&keys, cluster.root(), &["--gone", "2,3"], start).await?;
+        }
+        Ok(())
     })
     .await
 }

@@ -7,7 +7,7 @@ pub(crate) const MAX_ISSUER_NAME_BYTES: usize = 32;
 /// Bytes of a subject or a group that can have a role: more than the longest name of a Kubernetes service account.
 pub(crate) const MAX_CLAIM_VALUE_BYTES: usize = 512;
 /// Bytes of a JWT: half of a request's head.
-pub(crate) const MAX_JWT_BYTES: usize = 16 * 1024;
+pub const MAX_JWT_BYTES: usize = 16 * 1024;
 /// Groups of a JWT that count. Every call of its holder may search the credentials for each.
 pub(crate) const MAX_JWT_GROUPS: usize = 256;
 /// How long before its `nbf` a JWT is accepted, in milliseconds: the issuer's clock may be ahead.

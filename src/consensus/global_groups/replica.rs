@@ -22,7 +22,7 @@ const APPLY_POLL: Duration = Duration::from_millis(500);
 
 /// A node's replica of one partition's global group. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Replica {
+pub struct Replica {
     group: Group,
     rows: GlobalRows,
     notifier: Arc<Notify>,
@@ -51,7 +51,7 @@ impl Replica {
 
     /// The group.
     #[must_use]
-    pub(crate) fn group(&self) -> &Group {
+    pub fn group(&self) -> &Group {
         &self.group
     }
 

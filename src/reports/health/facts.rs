@@ -108,7 +108,7 @@ pub(crate) struct HomeFacts {
 
 /// Whether a region answers the judging node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RegionCondition {
+pub enum RegionCondition {
     /// Most of its voters do.
     Answers,
     /// Most of its voters do, but too few of all regions.

@@ -2,7 +2,7 @@
 
 /// Something that needs an operator.
 #[derive(Clone, Debug)]
-pub(crate) struct Finding {
+pub struct Finding {
     /// Its kind, which has its runbook.
     pub kind: &'static Kind,
     /// What is wrong.
@@ -13,7 +13,7 @@ pub(crate) struct Finding {
 
 /// A kind of finding.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Kind {
+pub struct Kind {
     /// Its name in the API and in metrics.
     pub name: &'static str,
     /// Whether its alert pages an operator. The others can wait until working hours.

@@ -32,7 +32,7 @@ pub(crate) use self::survival::Survival;
 
 /// The health of a cluster, as one of its nodes sees it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Judgement {
+pub struct Judgement {
     /// What a new key gets at this node.
     pub new_keys: NewKeys,
     /// `None` until this node has asked all others.

@@ -9,7 +9,7 @@ use crate::base::peer_proto::v1::PartitionVitals;
 
 /// What a new key gets at a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum NewKeys {
+pub enum NewKeys {
     /// Every new key is granted.
     Granted,
     /// None is known to be refused, but a leader is changing, or has not reported its state.
@@ -35,7 +35,7 @@ impl NewKeys {
 
     /// Why new keys are refused, if any are.
     #[must_use]
-    pub(crate) fn refusal(&self) -> Option<&str> {
+    pub fn refusal(&self) -> Option<&str> {
         match self {
             Self::Granted | Self::Unknown => None,
             Self::SomeRefused(cause) | Self::Refused(cause) => Some(cause),

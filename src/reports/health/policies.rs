@@ -16,7 +16,7 @@ use crate::rules::policy::set::PolicySet;
 /// What the requests have got of each policy whose stage protects them, since the revision was applied or the nodes
 /// started.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PoliciesInForce(BTreeMap<PolicyName, PolicyState>);
+pub struct PoliciesInForce(BTreeMap<PolicyName, PolicyState>);
 
 #[derive(Clone, Debug)]
 struct PolicyState {

@@ -9,7 +9,7 @@ use crate::base::humanize::listed;
 
 /// What further loss new keys would survive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Survival {
+pub struct Survival {
     /// That of any one node.
     pub node: bool,
     /// That of any one region.

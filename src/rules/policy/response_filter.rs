@@ -66,7 +66,7 @@ impl ResponseFilter {
 
     /// Returns what is stored of a response: only its outcome, if members cannot be removed with certainty.
     #[must_use]
-    pub(crate) fn apply(&self, mut envelope: Envelope) -> Envelope {
+    pub fn apply(&self, mut envelope: Envelope) -> Envelope {
         if self.outcome_only {
             return outcome(envelope.status);
         }
