@@ -25,7 +25,7 @@ jobs:
     timeout-minutes: 180
     container:
       # scripts/setup installs the packages of Debian. Ubuntu has chromium only as a snap.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests make network namespaces, mounts and containers. Without an init, the orphans that they kill stay as zombies.
       options: --privileged --init
       # The storage of podman cannot be on the container's overlay.
@@ -38,7 +38,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
           package-manager-cache: false
       # For SeaweedFS, and for a newer Go than Debian has.
       - uses: mamba-org/setup-micromamba@v2

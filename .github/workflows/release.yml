@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 120
     container:
       # A program that is built on a later system needs a later glibc.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # For podman, whose storage cannot be on the container's overlay.
       options: --privileged
       volumes: [/var/lib/containers]
@@ -40,7 +40,7 @@ jobs:
             { echo "::error::$GITHUB_REF_NAME is not the version in Cargo.toml"; exit 1; }
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
           package-manager-cache: false
       - uses: azure/setup-helm@v4
       - name: Build

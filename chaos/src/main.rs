@@ -8,8 +8,8 @@ use clap::Parser;
 use holdfast_chaos::payments::PlantedBug;
 use holdfast_chaos::region_fault::RegionFault;
 use holdfast_chaos::run::{RunPlan, run};
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Injects faults into three regions of Holdfast under load, and checks the responses and effects of all requests.
@@ -53,7 +53,7 @@ struct Flags {
 
 async fn run_and_report(flags: Flags) -> anyhow::Result<ExitCode> {
     let duration = Duration::try_from_secs_f64(flags.minutes * 60.0)?;
-    let seed = flags.seed.map_or_else(|| OsRng.try_next_u32().map(u64::from), Ok)?;
+    let seed = flags.seed.map_or_else(|| SysRng.try_next_u32().map(u64::from), Ok)?;
     let (nodes, round_trip) = (flags.nodes.into(), Duration::from_millis(flags.round_trip_ms));
     let plan = RunPlan {
         seed,

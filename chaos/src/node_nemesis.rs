@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, PARTITIONS, SERVING_DEADLINE};

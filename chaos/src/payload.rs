@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use holdfast_client::proto::v1 as api;
-use rand::RngCore as _;
+use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::history::{Envelope, Request};

@@ -1,7 +1,9 @@
 //! A seeded random generator whose sequence never changes, whatever libraries do: an old seed still repeats its test.
 //! SplitMix64 (Steele, Lea, Flood: Fast splittable pseudorandom number generators, 2014).
 
-use rand::RngCore;
+use std::convert::Infallible;
+
+use rand::{Rng as _, TryRng};
 
 /// The state of the generator.
 #[derive(Clone, Debug)]
@@ -13,25 +15,28 @@ impl SeededRng {
     }
 }
 
-impl RngCore for SeededRng {
-    fn next_u32(&mut self) -> u32 {
+impl TryRng for SeededRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
         // The upper half has the better randomness.
-        u32::try_from(self.next_u64() >> 32).unwrap_or_default()
+        Ok(u32::try_from(self.next_u64() >> 32).unwrap_or_default())
     }
 
-    fn next_u64(&mut self) -> u64 {
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        Ok(mixed ^ (mixed >> 31))
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for chunk in bytes.chunks_mut(8) {
             let random = self.next_u64().to_le_bytes();
             chunk.copy_from_slice(random.get(..chunk.len()).unwrap_or_default());
         }
+        Ok(())
     }
 }
 

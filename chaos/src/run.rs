@@ -10,7 +10,7 @@ use clap::ValueEnum as _;
 use holdfast::base::platform;
 use holdfast_client::client::FencingToken;
 use holdfast_client::proto::v1 as api;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -1,7 +1,7 @@
 # `holdfast dev`, built from the sources, for tests. It has neither TLS nor tokens. In the root of a clone:
 #
 #   docker build --file deploy/image/dev.Containerfile --tag holdfast-dev .
-ARG BUILDER=docker.io/library/rust:1.95-bookworm
+ARG BUILDER=docker.io/library/rust:1.100-bookworm
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM $BUILDER AS build

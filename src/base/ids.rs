@@ -92,62 +92,92 @@ macro_rules! text_id {
 
 text_id!(
     /// The name of a tenant: 1-64 of `A-Z a-z 0-9 . _ -`. Tenants have separate keys.
-    TenantId, "tenant", limits::MAX_TENANT_BYTES, "use A-Z a-z 0-9 . _ -",
+    TenantId,
+    "tenant",
+    limits::MAX_TENANT_BYTES,
+    "use A-Z a-z 0-9 . _ -",
     |b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-')
 );
 
 text_id!(
     /// The name of an endpoint, such as `POST /v1/charges`: 1-256 printable ASCII characters, including spaces.
-    EndpointName, "endpoint", limits::MAX_ENDPOINT_BYTES, "use printable ASCII",
+    EndpointName,
+    "endpoint",
+    limits::MAX_ENDPOINT_BYTES,
+    "use printable ASCII",
     |b| (0x20..=0x7e).contains(&b)
 );
 
 text_id!(
     /// The name of a region: 1-32 of `a-z 0-9 -`.
-    RegionName, "region", 32, "use a-z 0-9 -",
+    RegionName,
+    "region",
+    32,
+    "use a-z 0-9 -",
     |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'
 );
 
 text_id!(
     /// The home that a key belongs to. It is named after the region that serves it first; after a failover another region
     /// acts for it.
-    HomeId, "home", 32, "use a-z 0-9 -",
+    HomeId,
+    "home",
+    32,
+    "use a-z 0-9 -",
     |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'
 );
 
 text_id!(
     /// The name of a policy: 1-64 of `A-Z a-z 0-9 _ -`, which TOML accepts as a table name without quotes.
-    PolicyName, "policy name", limits::MAX_POLICY_NAME_BYTES, "use A-Z a-z 0-9 _ -",
+    PolicyName,
+    "policy name",
+    limits::MAX_POLICY_NAME_BYTES,
+    "use A-Z a-z 0-9 _ -",
     |b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-')
 );
 
 text_id!(
     /// The name of a credential: 1-64 of `A-Z a-z 0-9 . _ - @`.
-    CredentialName, "name", limits::MAX_CREDENTIAL_NAME_BYTES, "use A-Z a-z 0-9 . _ - @",
+    CredentialName,
+    "name",
+    limits::MAX_CREDENTIAL_NAME_BYTES,
+    "use A-Z a-z 0-9 . _ - @",
     |b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-' | b'@')
 );
 
 text_id!(
     /// A DNS or URI name in a client certificate: 1-512 visible ASCII characters.
-    CertificateName, "certificate name", limits::MAX_CERTIFICATE_NAME_BYTES, "use visible ASCII",
+    CertificateName,
+    "certificate name",
+    limits::MAX_CERTIFICATE_NAME_BYTES,
+    "use visible ASCII",
     |b| b.is_ascii_graphic()
 );
 
 text_id!(
     /// The name of an issuer of JWTs in the issuers file: 1-32 of `a-z 0-9 -`.
-    IssuerName, "issuer", limits::MAX_ISSUER_NAME_BYTES, "use a-z 0-9 -, as in the issuers file",
+    IssuerName,
+    "issuer",
+    limits::MAX_ISSUER_NAME_BYTES,
+    "use a-z 0-9 -, as in the issuers file",
     |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'
 );
 
 text_id!(
     /// A subject or a group in a JWT: 1-512 bytes without ASCII control characters.
-    ClaimValue, "subject or group", limits::MAX_CLAIM_VALUE_BYTES, "use no control characters",
+    ClaimValue,
+    "subject or group",
+    limits::MAX_CLAIM_VALUE_BYTES,
+    "use no control characters",
     |b| !b.is_ascii_control()
 );
 
 text_id!(
     /// The name of one run of a process that reports traffic: 1-64 of `A-Z a-z 0-9 _ -`.
-    ReporterId, "reporter", limits::MAX_REPORTER_BYTES, "use A-Z a-z 0-9 _ -",
+    ReporterId,
+    "reporter",
+    limits::MAX_REPORTER_BYTES,
+    "use A-Z a-z 0-9 _ -",
     |b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-')
 );
 

@@ -1,8 +1,8 @@
 //! The identity of a node's data directory, from its stored identity, the settings, and the reply of a member of the
 //! cluster that the node joins.
 
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 
 use crate::base::peer_proto::v1::Facts;
 use crate::consensus::peers;
@@ -92,14 +92,14 @@ pub(super) fn random_run_id() -> Result<u64, StoreError> {
 
 fn random_bytes<const COUNT: usize>() -> Result<[u8; COUNT], StoreError> {
     let mut bytes = [0_u8; COUNT];
-    OsRng.try_fill_bytes(&mut bytes).map_err(|error| StoreError::Disk(format!("no randomness: {error}")))?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(|error| StoreError::Disk(format!("no randomness: {error}")))?;
     Ok(bytes)
 }
 
 /// A new secret for a cluster key, from the operating system.
 pub(super) fn secret() -> std::io::Result<[u8; 32]> {
     let mut secret = [0_u8; 32];
-    OsRng.try_fill_bytes(&mut secret).map_err(std::io::Error::other)?;
+    SysRng.try_fill_bytes(&mut secret).map_err(std::io::Error::other)?;
     Ok(secret)
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -14,7 +14,7 @@ use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use crate::client::Client;

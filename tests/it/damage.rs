@@ -17,7 +17,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::rng::SeededRng;
 

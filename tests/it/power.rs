@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use holdfast::rules::cluster_config::version::ClusterVersion;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -12,8 +12,8 @@ use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use rand::rngs::OsRng;
-use rand::{Rng as _, TryRngCore as _};
+use rand::rngs::SysRng;
+use rand::{RngExt as _, rand_core::UnwrapErr};
 use serde_json::{Value, json};
 
 use crate::client::{self, Client};
@@ -115,7 +115,7 @@ pub(crate) async fn granted_after(
 
 /// A key of a home that is made now, in a given epoch.
 pub(crate) fn tagged(home: &str, epoch: u64) -> anyhow::Result<String> {
-    let key = TaggedKey::mint(home, epoch, clock::wall_unix_ms(), OsRng.unwrap_err().random())?;
+    let key = TaggedKey::mint(home, epoch, clock::wall_unix_ms(), UnwrapErr(SysRng).random())?;
     Ok(IdempotencyKey::from(key).as_str().to_owned())
 }
 

@@ -20,7 +20,7 @@ use holdfast_client::client::{
     Certainty, Claim, ClaimOutcome, Client, Envelope, Error, Grant, Outcome, Recorded, Reserve, ReserveResponse,
 };
 use holdfast_client::keys::{IdempotencyKey, KeyKind, TaggedKey};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

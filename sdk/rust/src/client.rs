@@ -72,7 +72,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 

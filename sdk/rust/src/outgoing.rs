@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tower_service::Service;
 
 use self::unanswered::Unanswered;
@@ -76,7 +76,9 @@ impl<S: Clone> Outgoing<S> {
     /// Wraps the service that sends the requests.
     pub fn new(inner: S) -> Self {
         let shared = Shared {
-            random: Mutex::new(StdRng::from_os_rng()),
+            random: Mutex::new(
+                StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system provides random bytes"),
+            ),
             budgets: Mutex::default(),
             unanswered: Unanswered::new(),
             random_key_warning: Once::new(),

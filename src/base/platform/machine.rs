@@ -61,7 +61,7 @@ fn read_limit(root: &Path, line: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

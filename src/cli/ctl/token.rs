@@ -3,7 +3,7 @@
 use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::create_credential_request::Proof;
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 use serde_json::{Value, json};
 
 use crate::base::clock;
@@ -123,7 +123,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, command: TokenCom
     match command {
         TokenCommand::Create { credential, expires } => {
             let mut random = [0; 32];
-            rand::rngs::OsRng.try_fill_bytes(&mut random).context("the system provides no random bytes")?;
+            rand::rngs::SysRng.try_fill_bytes(&mut random).context("the system provides no random bytes")?;
             let token = format_token(&random);
             let proof = Proof::TokenSha256(Digest::of(token.as_bytes()).0.to_vec().into());
             let created = create(node, credential, proof, Some(expires)).await?;

@@ -15,7 +15,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use holdfast_client::client::{Certainty, Client, Envelope, FencingToken, Grant, Outcome, Reserve, ReserveResponse};
 use holdfast_client::keys::{IdempotencyKey, KeyKind};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -164,7 +164,9 @@ impl Shop {
             bank: Bank::default(),
             charges: Mutex::default(),
             customers: Mutex::default(),
-            random: Mutex::new(StdRng::from_os_rng()),
+            random: Mutex::new(
+                StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system provides random bytes"),
+            ),
             paid: Mutex::default(),
             granted: Mutex::default(),
             in_doubt: Mutex::default(),

@@ -17,7 +17,7 @@ use holdfast_client::proto::v1::claim_response::Outcome as Claimed;
 use holdfast_client::proto::v1::complete_response::Outcome as Completed;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::report::{StepFailure, StepResult};
 use crate::base::clock;
@@ -390,7 +390,7 @@ fn receipt(payment: &Payment, token: FencingToken) -> v1::Envelope {
 }
 
 pub(super) fn random<const BYTES: usize>() -> [u8; BYTES] {
-    StdRng::from_os_rng().random()
+    StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system provides random bytes").random()
 }
 
 fn unknown_outcome() -> StepFailure {

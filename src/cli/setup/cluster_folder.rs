@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 use serde::{Deserialize, Serialize};
 
 use super::NewCluster;
@@ -326,6 +326,6 @@ unset holdfast_folder
 
 fn random<const COUNT: usize>() -> anyhow::Result<[u8; COUNT]> {
     let mut bytes = [0; COUNT];
-    rand::rngs::OsRng.try_fill_bytes(&mut bytes).context("the system provides no random bytes")?;
+    rand::rngs::SysRng.try_fill_bytes(&mut bytes).context("the system provides no random bytes")?;
     Ok(bytes)
 }

@@ -175,7 +175,7 @@ impl OutcomeFeed {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
     use crate::base::ids::{EndpointName, Epoch, FingerprintMethod, IdempotencyKey};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::base::ids::{ReporterId, TenantId};

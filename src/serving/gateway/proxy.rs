@@ -15,7 +15,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 use tokio::sync::Semaphore;
 use tower::Service;
 
@@ -427,11 +427,11 @@ fn is_event_stream(headers: &HeaderMap) -> bool {
 /// Returns random bytes of the system, or zeroes if there are none. Only trace identifiers depend on them.
 pub(super) fn random_bytes() -> [u8; 24] {
     let mut bytes = [0; 24];
-    let _zeroes = rand::rngs::OsRng.try_fill_bytes(&mut bytes);
+    let _zeroes = rand::rngs::SysRng.try_fill_bytes(&mut bytes);
     bytes
 }
 
 /// Returns a random number from 0 to 1.
 fn random_fraction() -> f64 {
-    rand::rngs::OsRng.try_next_u32().map_or(0.5, |number| f64::from(number) / f64::from(u32::MAX))
+    rand::rngs::SysRng.try_next_u32().map_or(0.5, |number| f64::from(number) / f64::from(u32::MAX))
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{GroupBatch, GroupStore, Store, StoreSettings};
 use crate::base::ids::{GroupId, PartitionCount};

@@ -105,7 +105,7 @@ impl GroupStore {
 mod tests {
     use std::collections::BTreeMap;
 
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use rocksdb::IteratorMode;
 

@@ -14,7 +14,7 @@ use holdfast::storage::codec::{keys, pb, record};
 use holdfast::storage::store::{self, GroupBatch, GroupStore, Store, StoreSettings};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 
 use super::{BODY_BYTES, ENDPOINT, TENANT};
 use crate::harness::Node;

@@ -9,7 +9,7 @@ use anyhow::bail;
 use futures_util::future::join_all;
 use hdrhistogram::Histogram;
 use holdfast_client::client::{Client, Envelope, Outcome, Reserve, Transport};
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 
 use super::{BODY_BYTES, ENDPOINT, TENANT};
 use crate::harness::{self, Node};

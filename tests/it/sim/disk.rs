@@ -8,7 +8,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::environment;
 use crate::rng::SeededRng;

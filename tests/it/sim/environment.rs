@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use holdfast::base::platform::{Duplex, SimulatedConnections, SimulatedMachine, simulate};
 use hyper_util::rt::TokioIo;
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
@@ -292,7 +292,7 @@ mod replaced {
     use std::ffi::{c_int, c_uint, c_void};
     use std::sync::PoisonError;
 
-    use rand::RngCore as _;
+    use rand::Rng as _;
 
     use super::{LIES, NOW, OVERWRITTEN, SKIPPED, START_TIME, SYNCED, UPTIME, next_generator};
     use crate::damage::SECTOR;

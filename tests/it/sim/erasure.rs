@@ -16,7 +16,7 @@ use holdfast::storage::store::GroupBatch;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::data_protection_client::DataProtectionClient;
 use holdfast_client::proto::v1::erase_request::Keys;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use super::operator;

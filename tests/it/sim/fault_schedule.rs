@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use holdfast::rules::cluster_config::state::AllowedTenants;
 use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::world::{Setting, World};

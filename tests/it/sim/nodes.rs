@@ -8,7 +8,7 @@ use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use super::operator;

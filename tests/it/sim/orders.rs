@@ -9,8 +9,8 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use rand::rngs::OsRng;
-use rand::{Rng as _, TryRngCore as _};
+use rand::rngs::SysRng;
+use rand::{RngExt as _, rand_core::UnwrapErr};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::regions::Regions;
@@ -25,7 +25,7 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A new random UUID. In a simulation, the system's randomness follows the seed.
 pub(super) fn uuid() -> String {
-    payload::uuid(OsRng.unwrap_err().random())
+    payload::uuid(UnwrapErr(SysRng).random())
 }
 
 /// The response of every order.

@@ -14,7 +14,7 @@ use holdfast::rules::cluster_config::{ConfigChange, ConfigReply};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::fault_schedule::FaultCounts;

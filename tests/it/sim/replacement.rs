@@ -10,7 +10,7 @@ use holdfast::rules::cluster_config::state::AllowedTenants;
 use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast_client::proto::v1::Granted;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 use tokio::time::{sleep, timeout};
 

@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use holdfast::rules::cluster_config::state::AllowedTenants;
 use holdfast::rules::policy::Severity;
 use holdfast_client::keys::{IdempotencyKey, TaggedKey};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};

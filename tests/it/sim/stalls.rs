@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use super::environment;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use holdfast::rules::cluster_config::version::ClusterVersion;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use super::orders::{under_load, uuid};

@@ -25,7 +25,7 @@ use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast::rules::cluster_config::{ConfigChange, ConfigCommand, ConfigReply, Signature};
 use holdfast::rules::policy::Severity;
 use holdfast::serving::api::health_port::NodeHealth;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;

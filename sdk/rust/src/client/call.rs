@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::clock::Moment;
 use super::cluster_view::{ClusterView, Picked, Standing};

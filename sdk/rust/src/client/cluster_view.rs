@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::Settings;
 use super::call::Reach;
@@ -103,7 +103,7 @@ impl ClusterView {
             last_serial: 0,
             budget,
             overload_budget: budget,
-            random: StdRng::from_os_rng(),
+            random: StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system provides random bytes"),
             watcher: Watcher::new(),
             local_endpoints: LocalEndpoints::default(),
         };

@@ -11,7 +11,7 @@ use holdfast_client::http::{Stored, decode_envelope};
 use holdfast_client::proto::v1::session_call::Call;
 use holdfast_client::saga::{Recovery, Saga, SagaEnd, SagaOutcome, SagaResponse, Step, StepError, Steps};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::Notify;
 
 use crate::fake::{Fault, Node, Region};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::base::ids::PartitionCount;
