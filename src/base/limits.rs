@@ -86,7 +86,7 @@ pub(crate) const STREAM_OPEN_TIMEOUT_MS: u64 = 5_000;
 /// Concurrent calls on one connection of a peer: a stream of entries and a heartbeat for each of the most partitions.
 pub(crate) const MAX_STREAMS_PER_PEER: u32 = 4_096;
 /// Calls on one connection of a peer that it cancelled before this node accepted them. While this node is suspended,
-/// a leader of version 0.2.0 cancels four heartbeats a second in each group, until a keepalive closes the connection
+/// a leader may cancel four heartbeats a second in each group, until a keepalive closes the connection
 /// after three seconds. The most partitions have 2,048 groups, including the global ones. One more cancelled call ends
 /// the connection, with everything on it.
 pub(crate) const MAX_RESETS_PER_PEER: usize = 32_768;
@@ -280,17 +280,13 @@ pub(crate) const LOG_SPACE_PERCENT: u64 = 150;
 pub(crate) const EXTRA_LOG_SEGMENTS: u64 = 3;
 /// Free disk space below which reclaimed segments are deleted instead of being kept for recycling.
 pub(crate) const SPARE_LOG_FREE_DISK_BYTES: u64 = 2 * 1024 * 1024 * 1024;
-/// Bytes of entries that are migrated or rewritten at a time. Other writes of the log wait meanwhile.
+/// Bytes of entries that are converted or rewritten at a time. Other writes of the log wait meanwhile.
 pub(crate) const LOG_COPY_BYTES: usize = 256 * 1024;
 /// Bytes that an entry counts at least for the limits on a group's log. This bounds the number of entries, and so the
 /// memory of their index.
 pub(crate) const MIN_LOG_ENTRY_BYTES: usize = 256;
 /// Memory that an entry takes in the index of the log.
 pub(crate) const LOG_INDEX_ENTRY_BYTES: u64 = 17;
-/// A log in a column family may fill one part in this number of the write buffers before it is written to a table.
-pub(crate) const LOG_BUFFER_DIVISOR: usize = 3;
-/// Tables of such a log before they are compacted: compaction only copies entries that the next purge removes.
-pub(crate) const LOG_TABLES: i32 = 16;
 /// Log bytes after which a group takes a snapshot and purges its log.
 pub(crate) const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// Log entries after which a group takes a snapshot and purges its log, however small they are.
@@ -457,8 +453,6 @@ pub(crate) const MAX_RECENT_ROWS_BYTES: usize = 768 * 1024;
 pub(crate) const BLOCK_BYTES: usize = 8 * 1024;
 /// Bits per entry in a table's Bloom filter: one in a hundred reads of absent keys reaches the disk.
 pub(crate) const FILTER_BITS_PER_ENTRY: f64 = 10.0;
-/// Size from which envelopes are in blob files before cluster version 14, so that compaction copies them less often.
-pub(crate) const BLOB_BYTES: u64 = 4 * 1024;
 
 /// Keys in progress at a time in one node, shared among its partitions: each costs [`KEY_IN_PROGRESS_BYTES`].
 pub(crate) const MAX_KEYS_IN_PROGRESS: usize = 1_000_000;

@@ -69,13 +69,9 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "CLASS", default_value_t = Severity::High)]
     severity: Severity,
 
-    /// Fingerprint version of new keys: 1 or 2. Without it: that of the cluster, as for a server
+    /// Fingerprint version of new keys: 1 or 2. Without it: 2
     #[arg(long, value_name = "VERSION")]
     fingerprint_version: Option<u64>,
-
-    /// Cluster version of a new data directory, if not the newest: with 10, Holdfast 0.1.0 can open it
-    #[arg(long, value_name = "VERSION")]
-    initial_version: Option<u64>,
 
     /// Largest body of a stored response, in bytes, up to 1048576. Without it: 262144, as for a server
     #[arg(long, value_name = "BYTES")]
@@ -110,7 +106,6 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         console: dev.console.or_else(|| (!dev.insecure).then(|| ConsoleMode::Act.to_string())),
         severity: Some(dev.severity.to_string()),
         fingerprint_version: dev.fingerprint_version,
-        initial_version: dev.initial_version,
         log: Some(dev.log),
         // No load balancer has to notice the end of a node for development.
         linger_ms: Some(0),

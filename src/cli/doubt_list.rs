@@ -23,7 +23,6 @@ impl DoubtList {
         let mut after = String::new();
         loop {
             let page = match node.admin().keys_in_doubt(v1::KeysInDoubtRequest { after }).await {
-                Err(status) if status.code() == Code::Unimplemented => last_page("its program is older than 0.4.0"),
                 Err(status) if status.code() == Code::Unavailable => last_page(status.message()),
                 answer => node.response(answer)?,
             };

@@ -43,13 +43,7 @@ impl<'a> TenantKeys<'a> {
         }
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => match self.node.admin().scan_keys(self.request.clone()).await {
-                // A node before 0.6.0 lacks the method. If it checks access, it refuses it as one that no role may call.
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    return self.list(String::new()).await.map(Some);
-                }
-                opened => self.node.response(opened)?,
-            },
+            None => self.node.response(self.node.admin().scan_keys(self.request.clone()).await)?,
         };
         let page = match tokio::time::timeout(RESPONSE_TIMEOUT, stream.message()).await {
             Ok(Ok(Some(page))) => page,
@@ -77,9 +71,7 @@ impl<'a> TenantKeys<'a> {
         if page.next.is_empty() {
             self.request.partition = self.partitions;
         } else if is_first {
-            output::emit_stderr(
-                "listing the keys, which is slow in a large store: the node is older than 0.6.0, or its streams break",
-            );
+            output::emit_stderr("listing the keys, which is slow in a large store: the streams of the node break");
         }
         self.list_after = Some(page.next);
         Ok(page.keys)

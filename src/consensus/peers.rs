@@ -42,28 +42,6 @@ use crate::consensus::peers::pings::PingTimes;
 use crate::reports::health::Contact;
 use crate::rules::cluster_config::version::ClusterVersion;
 
-/// The version of the node-to-node protocol.
-pub(crate) const PROTOCOL: u32 = 8;
-/// The same protocol, in a single-region cluster that is prepared for a second region. Versions that do not support
-/// this refuse to join: they would not replicate their changes to other regions.
-pub(crate) const PROTOCOL_EXPANDABLE: u32 = 9;
-/// The same protocol, in a restored region. Versions that do not support this refuse to join: they would grant older
-/// keys without `possible_duplicate`.
-pub(crate) const PROTOCOL_RESTORED: u32 = 10;
-
-/// The protocol version that a node names: that of its data directory, or the cluster's active version once it was
-/// raised, so that programs that do not know it refuse to join.
-#[must_use]
-pub(crate) fn protocol_of(directory: u32, active: ClusterVersion) -> u32 {
-    if active > ClusterVersion::FIRST { active.0 } else { directory }
-}
-
-/// Whether this program can be in a cluster with a node that names this protocol version.
-#[must_use]
-pub(crate) fn is_compatible(protocol: u32) -> bool {
-    (PROTOCOL..=ClusterVersion::NEWEST.0).contains(&protocol)
-}
-
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same with TLS, which takes three round trips. It is short, because calls to a lost node wait for it.
@@ -79,7 +57,11 @@ const REACHABLE_PERIOD: Duration = Duration::from_secs(3);
 /// How often the log says that messages of an outdated node are refused.
 const NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
-const CLUSTER_HEADER: &str = "holdfast-cluster";
+const CLUSTER_HEADER: &str = "holdfast-cluster-id";
+/// The name of that header in all earlier programs, whose calls do not say which versions of a cluster they know. Only a node
+/// that has started at the version of the last release sends and accepts it: all members of its cluster know that version.
+/// Any other node would be the leader or follower of a program that misreads its entries.
+const EARLIER_CLUSTER_HEADER: &str = "holdfast-cluster";
 const FROM_HEADER: &str = "holdfast-from";
 const TO_HEADER: &str = "holdfast-to";
 
@@ -93,6 +75,7 @@ pub struct AddIdentity {
     from: MetadataValue<Ascii>,
     to: MetadataValue<Ascii>,
     to_disk: Arc<str>,
+    works_with_last_release: bool,
     runs: Arc<RunTracker>,
 }
 
@@ -100,6 +83,9 @@ impl Interceptor for AddIdentity {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let metadata = request.metadata_mut();
         metadata.insert(CLUSTER_HEADER, self.cluster.clone());
+        if self.works_with_last_release {
+            metadata.insert(EARLIER_CLUSTER_HEADER, self.cluster.clone());
+        }
         metadata.insert(FROM_HEADER, self.from.clone());
         metadata.insert(TO_HEADER, self.to.clone());
         introductions::attach(&self.runs.introduction(&self.to_disk), metadata);
@@ -156,6 +142,9 @@ pub(crate) enum CallerRefused {
         /// The node that the call is for.
         meant: String,
     },
+    /// The caller's program does not know the version of this node's data.
+    #[error("the data of this node is too new for the program of the caller: replace that program")]
+    OldProgram,
     /// The call lacks the identity of the caller or of the intended node.
     #[error("the call does not identify its caller and the intended node: clients have to use the API port")]
     Unidentified,
@@ -312,6 +301,7 @@ impl Peers {
             from: metadata_value(&identity_text(&self.me))?,
             to: metadata_value(&identity_text(node))?,
             to_disk: node.disk.as_str().into(),
+            works_with_last_release: self.works_with_last_release(),
             runs: Arc::clone(&self.runs),
         };
         let channel = match self.tls.mode() {
@@ -330,11 +320,19 @@ impl Peers {
         )
     }
 
+    fn works_with_last_release(&self) -> bool {
+        self.facts.protocol == ClusterVersion::LAST_RELEASE.0
+    }
+
     /// The number and the data directory of the caller, if the call is from this cluster and for this node with this data
     /// directory.
     fn identify_caller<'a>(&self, metadata: &'a MetadataMap) -> Result<(u64, &'a str), CallerRefused> {
         let value = |name| metadata.get(name).and_then(|value| value.to_str().ok()).ok_or(CallerRefused::Unidentified);
-        let (cluster, from, to) = (value(CLUSTER_HEADER)?, value(FROM_HEADER)?, value(TO_HEADER)?);
+        let cluster = match (value(CLUSTER_HEADER), value(EARLIER_CLUSTER_HEADER)) {
+            (Err(_), Ok(_)) if !self.works_with_last_release() => return Err(CallerRefused::OldProgram),
+            (current, earlier) => current.or(earlier)?,
+        };
+        let (from, to) = (value(FROM_HEADER)?, value(TO_HEADER)?);
         if cluster != self.facts.cluster_id {
             return Err(CallerRefused::OtherCluster {
                 here: self.facts.cluster_id.clone(),
@@ -499,6 +497,20 @@ mod tests {
             Err(CallerRefused::OtherNode { .. })
         ));
         assert_eq!(peers.check_caller(&MetadataMap::new()), Err(CallerRefused::Unidentified));
+    }
+
+    #[test]
+    fn earlier_programs_are_accepted_only_at_the_version_of_the_last_release() {
+        let mut earlier = metadata_of(["c", "2/d2", "1/d1"]);
+        earlier.remove(CLUSTER_HEADER);
+        earlier.insert(EARLIER_CLUSTER_HEADER, MetadataValue::from_static("c"));
+        for (version, expected) in
+            [(ClusterVersion::LAST_RELEASE, Ok(2)), (ClusterVersion::NEWEST, Err(CallerRefused::OldProgram))]
+        {
+            let peers = Peers::new(peers().me().clone(), Facts { protocol: version.0, ..peers().facts().clone() });
+            assert_eq!(peers.check_caller(&earlier), expected);
+            assert_eq!(peers.check_caller(&metadata_of(["c", "2/d2", "1/d1"])), Ok(2));
+        }
     }
 
     #[test]

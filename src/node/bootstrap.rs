@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::base::peer_proto::v1::{Facts, HelloReply, Node};
 use crate::base::telemetry::LogThrottle;
-use crate::consensus::peers::{self, Peers};
+use crate::consensus::peers::Peers;
 use crate::consensus::raft::{Address, NodeId};
 use crate::node::region_bootstrap::reports_region_removed;
 use crate::node::settings::Founder;
@@ -71,12 +71,6 @@ fn tenants(registered: bool) -> String {
     AllowedTenants::of(registered).to_string()
 }
 
-/// The protocol version of a node. All that this program knows count as the same one.
-fn protocol(facts: &Facts) -> String {
-    let known = peers::is_compatible(facts.protocol);
-    if known { peers::PROTOCOL } else { facts.protocol }.to_string()
-}
-
 /// The regions of the cluster. A single-region cluster has one, also after it made room for others.
 fn regions(facts: &Facts) -> String {
     if facts.regions.is_empty() { facts.region.clone() } else { facts.regions.join(",") }
@@ -85,7 +79,6 @@ fn regions(facts: &Facts) -> String {
 /// The first setting in which two nodes differ but must agree, with both values.
 pub(super) fn first_difference(ours: &Facts, theirs: &Facts) -> Option<(&'static str, String, String)> {
     let pairs = [
-        ("protocol", protocol(ours), protocol(theirs)),
         ("cluster_id", ours.cluster_id.clone(), theirs.cluster_id.clone()),
         ("region", ours.region.clone(), theirs.region.clone()),
         ("partitions", ours.partitions.to_string(), theirs.partitions.to_string()),
@@ -380,19 +373,8 @@ mod tests {
 
     #[test]
     fn nodes_with_and_without_room_for_other_regions_fit_together() {
-        let of = |protocol, regions: &[&str]| {
-            let regions = regions.iter().map(|region| (*region).to_owned()).collect();
-            Facts { region: "eu".to_owned(), protocol, regions, ..Facts::default() }
-        };
-        let (without, with) = (of(peers::PROTOCOL, &[]), of(peers::PROTOCOL_EXPANDABLE, &["eu"]));
+        let without = Facts { region: "eu".to_owned(), ..Facts::default() };
+        let with = Facts { regions: vec!["eu".to_owned()], ..without.clone() };
         assert_eq!((first_difference(&without, &with), first_difference(&with, &without)), (None, None));
-        assert_eq!(
-            first_difference(&without, &of(peers::PROTOCOL_RESTORED, &[])),
-            None,
-            "a restored region is compatible too"
-        );
-        assert!(
-            first_difference(&with, &of(peers::PROTOCOL - 1, &["eu"])).is_some_and(|(what, ..)| what == "protocol")
-        );
     }
 }

@@ -9,7 +9,6 @@ use crate::base::clock;
 use crate::consensus::global_groups::{GlobalGroups, Replica};
 use crate::region::Region;
 use crate::router::{self, Router};
-use crate::rules::cluster_config::version::ClusterVersion;
 
 /// Pause after a try that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -19,13 +18,11 @@ const GLOBAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Catches up with the leader of each group, and ends the state that the caller has set.
 pub(super) async fn run(router: Router) {
     let region = router.region();
-    // Until then the version of the cluster may be an earlier one.
     while !region.config().is_recovered() && region.all_groups().all(|group| group.stop_reason().is_none()) {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
     for group in region.groups() {
-        // Nodes of 0.1.0 do not tell their position.
-        while region.cluster_config().version > ClusterVersion::FIRST && group.stop_reason().is_none() {
+        while group.stop_reason().is_none() {
             let until = router::call_deadline(clock::monotonic(), None, Duration::ZERO);
             if router.catch_up_partition(group.partition(), until).await.is_ok() {
                 break;

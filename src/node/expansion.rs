@@ -14,12 +14,10 @@ use crate::base::clock;
 use crate::base::peer_proto::v1::{HelloReply, Node};
 use crate::base::platform;
 use crate::base::telemetry::LogThrottle;
-use crate::consensus::peers::PROTOCOL_EXPANDABLE;
 use crate::consensus::raft::{Address, Membership, NodeId};
 use crate::node::{join, peer_monitor};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::store;
 
 /// How often to check for the next step.
@@ -113,11 +111,8 @@ fn check_ready(
 ) -> Result<(), String> {
     let has_place = |id: &NodeId| {
         let facts = hellos.get(id).and_then(|hello| hello.facts.as_ref());
-        facts.is_some_and(|facts| {
-            // Once the cluster was upgraded, nodes name its version, and only those with such storage list regions.
-            let is_upgraded = facts.protocol > ClusterVersion::FIRST.0;
-            facts.protocol == PROTOCOL_EXPANDABLE || is_upgraded && facts.regions.len() == 1
-        })
+        // Only nodes with such storage list regions.
+        facts.is_some_and(|facts| facts.regions.len() == 1)
     };
     let missing: Vec<&NodeId> = others.iter().filter(|id| !has_place(id)).collect();
     if !missing.is_empty() {
@@ -155,7 +150,6 @@ mod tests {
     use super::*;
     use crate::base::ids::PartitionId;
     use crate::base::peer_proto::v1::Facts;
-    use crate::consensus::peers::PROTOCOL;
     use crate::region::fixture::{Fixture, add_region_command, test_deadline};
 
     fn node(node_id: NodeId, peer: &str) -> Node {
@@ -164,9 +158,7 @@ mod tests {
 
     /// The reply of a node, with or without storage for the global groups.
     fn hello(node: &Node, has_place: bool) -> (NodeId, HelloReply) {
-        let protocol = if has_place { PROTOCOL_EXPANDABLE } else { PROTOCOL };
-        // A version without such storage may list regions all the same.
-        let facts = Some(Facts { protocol, regions: vec!["eu".to_owned()], ..Facts::default() });
+        let facts = Some(Facts { regions: Vec::from_iter(has_place.then(|| "eu".to_owned())), ..Facts::default() });
         (node.node_id, HelloReply { node: Some(node.clone()), facts, ..HelloReply::default() })
     }
 

@@ -5,7 +5,6 @@ use rand::TryRng as _;
 use rand::rngs::SysRng;
 
 use crate::base::peer_proto::v1::Facts;
-use crate::consensus::peers;
 use crate::node::settings::{ClusterShape, ClusterSource, JoinSettings, NodeSettings};
 use crate::rules::cluster_config::state::AllowedTenants;
 use crate::storage::codec::pb;
@@ -41,8 +40,7 @@ pub(super) fn expected_identity(
 fn joined_identity(join: &JoinSettings, known: &Facts) -> pb::Identity {
     let Facts { cluster_id, region, partitions, homes, protocol, registered_tenants, regions, restored } =
         join.or(known);
-    let restored = restored || protocol == peers::PROTOCOL_RESTORED;
-    let others = pb::Identity::default();
+    let others = pb::Identity { version: protocol, ..pb::Identity::default() };
     pb::Identity { cluster_id, region, partitions, homes, registered_tenants, regions, restored, ..others }
 }
 
@@ -69,11 +67,7 @@ pub(super) fn facts(identity: &pb::Identity) -> Facts {
         region: identity.region.clone(),
         partitions: identity.partitions,
         homes: identity.homes.clone(),
-        protocol: match identity.regions.as_slice() {
-            _ if identity.restored => peers::PROTOCOL_RESTORED,
-            [_] => peers::PROTOCOL_EXPANDABLE,
-            _ => peers::PROTOCOL,
-        },
+        protocol: identity.version,
         registered_tenants: identity.registered_tenants,
         regions: identity.regions.clone(),
         restored: identity.restored,
@@ -142,15 +136,11 @@ mod tests {
         assert_eq!(asks(&made(&[])), Vec::<String>::new());
         assert_eq!(asks(&made(&["eu"])), ["eu"]);
         assert_eq!(asks(&made(&["eu", "us"])), Vec::<String>::new(), "opening the directory then fails");
-        let says = |regions: &[&str]| facts(&made(regions)).protocol;
-        assert_eq!((says(&[]), says(&["eu", "us"])), (peers::PROTOCOL, peers::PROTOCOL));
-        assert_eq!(says(&["eu"]), peers::PROTOCOL_EXPANDABLE, "earlier versions refuse it");
     }
 
     #[test]
     fn a_node_that_joins_a_restored_region_is_of_a_restored_region() {
         let restored = facts(&pb::Identity { restored: true, ..pb::Identity::default() });
-        assert_eq!(restored.protocol, peers::PROTOCOL_RESTORED, "earlier versions refuse it");
         let joined = joined_identity(&JoinSettings::default(), &restored);
         assert!(
             joined.restored && !joined_identity(&JoinSettings::default(), &facts(&pb::Identity::default())).restored

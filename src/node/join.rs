@@ -10,12 +10,12 @@ use tokio::time::timeout;
 use crate::base::peer_proto::v1::{Facts, HelloReply, JoinRequest, Node};
 use crate::base::telemetry::LogThrottle;
 use crate::base::tls::PortTls;
-use crate::consensus::peers::{self, Peers};
+use crate::consensus::peers::Peers;
 use crate::consensus::raft::{Address, Membership, NodeId};
 use crate::node::bootstrap::first_difference;
 use crate::node::region_bootstrap::region_to_create;
 use crate::node::settings::{ClusterSource, JoinSettings};
-use crate::node::{NodeError, hello, member_search};
+use crate::node::{NodeError, hello, member_search, upgrade};
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::{lost_data_directory_in, node_id_in_use, node_id_was_used};
 
@@ -95,8 +95,8 @@ fn restart_needed(region: &str) -> String {
 
 /// Compares a member's settings with those that this node was given.
 fn check_settings(join: &JoinSettings, theirs: Facts, address: &str) -> Result<Facts, NodeError> {
-    let expected = Facts { protocol: peers::PROTOCOL, ..join.or(&theirs) };
-    match first_difference(&expected, &theirs) {
+    upgrade::check_joined_cluster(&theirs, address)?;
+    match first_difference(&join.or(&theirs), &theirs) {
         None => Ok(theirs),
         Some((what, here, there)) => Err(NodeError::SettingsDiffer { what, here, there, peer: address.to_owned() }),
     }
@@ -238,6 +238,7 @@ fn log_delay(notices: &mut LogThrottle, member: &str, why: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::cluster_config::version::ClusterVersion;
 
     #[test]
     fn a_cluster_that_is_not_the_expected_one_is_refused_with_both_values() {
@@ -248,7 +249,7 @@ mod tests {
             homes: vec!["eu".to_owned()],
             registered_tenants: false,
             regions: Vec::new(),
-            protocol: peers::PROTOCOL,
+            protocol: ClusterVersion::LAST_RELEASE.0,
             restored: false,
         };
         let refusal = |join: JoinSettings| {
@@ -263,6 +264,10 @@ mod tests {
         assert!(other.contains("partitions = 4") && other.contains("n1:7500 has 16"), "{other}");
         let other = refusal(JoinSettings { homes: Some(vec!["us".to_owned()]), ..JoinSettings::default() });
         assert!(other.contains("homes = us") && other.contains("has eu"), "{other}");
+        for protocol in [ClusterVersion::LAST_RELEASE.0 - 1, ClusterVersion::NEWEST.0 + 1] {
+            let other = Facts { protocol, ..theirs.clone() };
+            assert!(check_settings(&JoinSettings::default(), other, "n1:7500").is_err(), "{protocol}");
+        }
     }
 
     #[test]

@@ -9,9 +9,10 @@
 //! | `creation` | waits for `holdfast init` before a cluster is created |
 //! | `bootstrap`, `join`, `member_search` | creates a cluster, or joins one; finds members at new addresses |
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
-//! | `leader_balancer`, `peer_monitor`, `peer_vitals` | distributes Raft leaders; monitors the other members; keeps their state |
+//! | `leader_balancer`, `peer_monitor` | distributes Raft leaders; monitors the other members |
 //! | `catch_up`, `only_voter` | keeps a node from being ready until it has caught up; finds out whether it needs other nodes |
 //! | `protection`, `verdict_watch` | encrypts and erases in the background; reports contradicted verdicts |
+//! | `upgrade` | refuses data and members of other versions; records the version of the cluster |
 //! | `hello` | asks other nodes for their identity and state |
 //! | `ports`, `admin_socket` | when each port begins to listen; the Unix socket in the data directory |
 //! | [`restore`], [`reinstatement`] | restores a region from one data directory; takes a mistaken restore back |
@@ -29,7 +30,6 @@ mod leader_fitness;
 mod member_search;
 mod only_voter;
 mod peer_monitor;
-mod peer_vitals;
 mod ports;
 mod protection;
 mod region_bootstrap;
@@ -222,7 +222,7 @@ impl Node {
                 ready?;
             }
             protection::wait_for_restored_erasures(&region).await;
-            upgrade::adopt_version(&cluster, &store, region.cluster_config().version).await;
+            upgrade::record_version(&cluster, &settings.data_dir, region.cluster_config().version).await;
         }
         if !is_alone || region.global().is_some() {
             region.health().set_catching_up(true);
@@ -364,6 +364,7 @@ impl StartingNode {
         }
         if let Some(found) = &found {
             upgrade::check_directory(&settings.data_dir, found)?;
+            upgrade::check_members_have_stopped(settings, found).await?;
             store::check_unrepaired(&settings.data_dir)?;
         }
         let learned = match (&settings.cluster_source, &found) {
@@ -396,7 +397,6 @@ impl StartingNode {
         let peers = Peers::with_runs(me, identity::facts(&identity), settings.peer_tls.clone(), runs);
         let cluster = Cluster::new(peers, made || founders.is_some());
         cluster.set_may_create(store::may_create_cluster(&settings.data_dir));
-        cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));
         let (stop_peers, stop) = signal::channel(false);
         let mut peer_service = JoinSet::new();
         if let Some((peer_listener, _)) = peer_port {
@@ -475,8 +475,7 @@ fn start_tasks(
     tasks.spawn(async move {
         sender.send_replace(Some(peer_monitor::monitor_members(known).await));
     });
-    let (follow, sender) =
-        (upgrade::follow_version(Arc::clone(cluster), Arc::clone(store), settings.data_dir.clone()), refuse.clone());
+    let (follow, sender) = (upgrade::follow_version(Arc::clone(cluster), settings.data_dir.clone()), refuse.clone());
     tasks.spawn(async move {
         sender.send_replace(Some(follow.await));
     });
@@ -550,7 +549,7 @@ fn region_settings(
         tenants: AllowedTenants::of(identity.registered_tenants),
         default_severity: settings.severity,
         fingerprint_version: settings.fingerprint_version,
-        initial_version: settings.initial_version,
+        first_version: settings.first_version,
         scrub_interval: settings.scrub_interval,
         accept_clock_jump: settings.accept_clock_jump,
         root_keys: settings.root_keys.clone(),

@@ -16,7 +16,8 @@ use crate::base::peer_proto::v1::HelloReply;
 use crate::base::telemetry::LogThrottle;
 use crate::consensus::raft::{Group, Membership, NodeId};
 use crate::node::bootstrap::first_difference;
-use crate::node::{NodeError, hello, peer_vitals};
+use crate::node::{NodeError, hello};
+use crate::reports::health::Contact;
 use crate::router::cluster::Cluster;
 
 /// How often the other members are queried.
@@ -50,7 +51,6 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
         }
         met.extend(hellos.keys());
         record_replies(&cluster, &others, &hellos);
-        peer_vitals::record(cluster.peers(), &hellos).await;
         report_other_severity(&cluster, &hellos, &mut notices);
         hellos.insert(me, cluster.hello());
         without_us = if is_removed(me, &memberships, &hellos) { without_us.saturating_add(1) } else { 0 };
@@ -94,7 +94,6 @@ pub(super) async fn monitor_other_regions(cluster: Arc<Cluster>, latest: watch::
         let others: BTreeSet<NodeId> = nodes.filter(|id| cluster.peers().is_in_other_region(*id)).collect();
         let hellos = query_members(&cluster, &others).await;
         record_replies(&cluster, &others, &hellos);
-        peer_vitals::record(cluster.peers(), &hellos).await;
         report_other_severity(&cluster, &hellos, &mut notices);
         latest.send_replace(hellos);
     }
@@ -122,6 +121,10 @@ fn record_replies(cluster: &Cluster, asked: &BTreeSet<NodeId>, hellos: &Replies)
         let state = || (peers.is_silent(node_id), peers.cannot_call(node_id, peers.me().node_id));
         let before = state();
         peers.record_query(node_id, hellos.get(&node_id).map(|hello| hello.silent_node_ids.as_slice()));
+        if let Some(hello) = hellos.get(&node_id) {
+            let reported = hello.vitals.clone().map(Arc::new);
+            peers.record_state(node_id, reported.map_or(Contact::Starting, Contact::Reported));
+        }
         match (before, state()) {
             ((false, _), (true, _)) => tracing::warn!(node_id, "a member does not respond"),
             ((true, _), (false, _)) => tracing::info!(node_id, "a member responds again"),

@@ -44,8 +44,8 @@ pub(super) const fn newness(source: &ClusterSource) -> Newness {
     }
 }
 
-/// Reads the runs of a data directory. If they name no other node, as in a directory of a program before 0.4.0, the members
-/// are those of the stored state.
+/// Reads the runs of a data directory. If they name no other node, as in an old directory that lacks the file, the
+/// members are those of the stored state.
 pub(super) fn load(store: &Store, identity: &pb::Identity) -> Result<RunTracker, StoreError> {
     let runs = RunTracker::new(&identity.disk, store.runs()?, store.log().end());
     if runs.known_nodes().is_empty() {

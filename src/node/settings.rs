@@ -51,10 +51,10 @@ pub struct NodeSettings {
     pub on_lost_disk: OnLostDisk,
     /// The severity of endpoints without a policy.
     pub severity: Severity,
-    /// The version of the fingerprints that new keys get: 1 or 2. `None` follows the cluster's version.
+    /// The version of the fingerprints that new keys get: 1 or 2. `None` stands for 2.
     pub fingerprint_version: Option<u32>,
-    /// The newest version with which this node lets a new cluster start.
-    pub initial_version: ClusterVersion,
+    /// The version of a new cluster. Only simulations choose another than the newest.
+    pub first_version: ClusterVersion,
     /// The maximum size of a response body, in bytes.
     pub max_envelope_body_bytes: usize,
     /// The maximum number of open connections.

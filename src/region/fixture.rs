@@ -195,7 +195,7 @@ impl Fixture {
             tenants: cluster_config::state::AllowedTenants::Any,
             default_severity: Severity::High,
             fingerprint_version: None,
-            initial_version: ClusterVersion::FIRST,
+            first_version: ClusterVersion::NEWEST,
             scrub_interval: Duration::MAX,
             accept_clock_jump: false,
             root_keys: crate::storage::encryption::RootKeys::default(),

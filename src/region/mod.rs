@@ -67,8 +67,6 @@ pub struct Topology {
     pub nodes: BTreeMap<u64, String>,
     /// The leader of each partition, in order, as far as this node knows.
     pub leaders: Vec<Option<u64>>,
-    /// Whether every node fingerprints requests of which only the beginning is sent.
-    pub partial_requests: bool,
 }
 
 /// This node's part of a region.
@@ -270,7 +268,7 @@ impl Region {
             nodes.extend(partition.group.members().nodes.into_iter().map(|(id, at)| (id, at.api)));
         }
         let leaders = self.partitions.iter().map(|partition| partition.group.leader().leader).collect();
-        Topology { nodes, leaders, partial_requests: self.cluster_config().version.has_partial_requests() }
+        Topology { nodes, leaders }
     }
 
     /// A node's number and the address of its public API, for clients.

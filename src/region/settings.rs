@@ -22,10 +22,10 @@ pub struct RegionSettings {
     pub tenants: AllowedTenants,
     /// The severity whose defaults apply to endpoints that no policy names.
     pub default_severity: Severity,
-    /// Version of the fingerprints that are computed for new keys: 1 or 2. `None` follows the cluster's version.
+    /// Version of the fingerprints that are computed for new keys: 1 or 2. `None` stands for 2.
     pub fingerprint_version: Option<u32>,
-    /// The newest version with which this node lets a new cluster start.
-    pub initial_version: ClusterVersion,
+    /// The version of a new cluster.
+    pub first_version: ClusterVersion,
     /// The time between two scrubs of the files.
     pub scrub_interval: std::time::Duration,
     /// Accept a clock that jumped ahead by over an hour, without an operator.

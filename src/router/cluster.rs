@@ -16,7 +16,7 @@ use crate::base::peer_proto::v1;
 use crate::base::peer_proto::v1::change_members_reply::Outcome;
 use crate::base::peer_proto::v1::change_members_request::Change as Wire;
 use crate::base::telemetry;
-use crate::consensus::peers::{self, Peers};
+use crate::consensus::peers::Peers;
 use crate::consensus::raft::{Address, Group, Membership, ProposeError};
 use crate::region::Region;
 use crate::router::membership_changes::HELLO_TIMEOUT;
@@ -149,7 +149,7 @@ impl Cluster {
     #[must_use]
     pub(crate) fn new(peers: Arc<Peers>, made: bool) -> Arc<Self> {
         let (region, stopping, changing) = (OnceLock::new(), AtomicBool::new(false), Mutex::new(()));
-        let recorded_version = AtomicU32::new(ClusterVersion::FIRST.0);
+        let recorded_version = AtomicU32::new(peers.facts().protocol);
         Arc::new(Self {
             peers,
             has_raft_state: made,
@@ -246,10 +246,9 @@ impl Cluster {
         let commit_delay = self.peers.commit_delay().recent(clock::monotonic());
         v1::HelloReply {
             node: Some(self.peers.me().clone()),
-            facts: Some(v1::Facts { protocol: peers::protocol_of(facts.protocol, active), ..facts.clone() }),
+            facts: Some(v1::Facts { protocol: active.0, ..facts.clone() }),
             newest_version: ClusterVersion::NEWEST.0,
             active_version: active.0,
-            initial_version: self.region().map_or(0, |region| region.initial_version().0),
             program: format!("{} ({:.10})", env!("CARGO_PKG_VERSION"), telemetry::commit()),
             made: self.is_created(),
             may_create: self.may_create.load(Ordering::Relaxed),

@@ -403,11 +403,8 @@ fn read_answer<C: Call>(
     if let Ok(region) = RegionName::parse(&answer.acting_region) {
         return Err(NextHop::Region(region));
     }
-    // A node of an older version sends only the selection, and only for version 1.
-    let older =
-        (answer.other_selection > 0).then_some(FingerprintMethod { version: 1, selection: answer.other_selection });
-    let method = answer.other_method.map(|of| FingerprintMethod { version: of.version, selection: of.selection });
-    if let Some(method) = method.or(older) {
+    if let Some(method) = answer.other_method {
+        let method = FingerprintMethod { version: method.version, selection: method.selection };
         return Err(NextHop::Fail(Failure::OtherMethod(method), Some(node_id)));
     }
     if let Some(v1::session_answer::Answer::Failure(failure)) =

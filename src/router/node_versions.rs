@@ -20,7 +20,7 @@ pub(crate) struct NodeVersion {
 /// The program of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProgramVersions {
-    /// Its version, as `holdfast --version` prints it. Empty for programs from before cluster versions.
+    /// Its version, as `holdfast --version` prints it.
     pub name: String,
     /// The newest cluster version that it knows.
     pub newest: ClusterVersion,
@@ -30,9 +30,8 @@ pub(crate) struct ProgramVersions {
 
 impl ProgramVersions {
     fn parse(hello: v1::HelloReply) -> Self {
-        // Programs from before cluster versions do not send these.
-        let version = |number| ClusterVersion(number).max(ClusterVersion::FIRST);
-        Self { name: hello.program, newest: version(hello.newest_version), recorded: version(hello.active_version) }
+        let (newest, recorded) = (ClusterVersion(hello.newest_version), ClusterVersion(hello.active_version));
+        Self { name: hello.program, newest, recorded }
     }
 }
 

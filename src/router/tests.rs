@@ -33,9 +33,8 @@ enum ScriptedReply {
     /// Leads, and names this other region as acting for the key's home.
     OtherRegion(&'static str),
     Operated(wire::operated::What),
-    /// The key's fingerprint has another method: as a node of the last release reports it, and as one of this version
-    /// does.
-    OtherMethod(u32, Option<wire::FingerprintMethod>),
+    /// The key's fingerprint has another method.
+    OtherMethod(wire::FingerprintMethod),
     /// Ends the stream after the call has arrived.
     Break,
     /// Sends no response.
@@ -67,18 +66,18 @@ impl FakeLeader {
         self.calls.lock().unwrap().push(call);
         let next = self.script.lock().unwrap().pop_front().unwrap_or(ScriptedReply::Silence);
         let (mut answer, mut not_leader, mut operated, mut acting_region) = (None, None, None, String::new());
-        let (mut other_selection, mut other_method) = (0, None);
+        let mut other_method = None;
         match next {
             ScriptedReply::Answer(scripted) => answer = Some(scripted),
             ScriptedReply::NotLeader(leader_node_id) => not_leader = Some(wire::NotLeader { leader_node_id }),
             ScriptedReply::OtherRegion(region) => acting_region = region.to_owned(),
             ScriptedReply::Operated(what) => operated = Some(wire::Operated { what: Some(what) }),
-            ScriptedReply::OtherMethod(older, method) => (other_selection, other_method) = (older, method),
+            ScriptedReply::OtherMethod(method) => other_method = Some(method),
             ScriptedReply::Break => return Err(Status::aborted("broken")),
             ScriptedReply::Silence => std::future::pending().await,
         }
         let answer = Some(v1::SessionAnswer { id, answer });
-        Ok(ForwardAnswer { answer, not_leader, operated, acting_region, other_selection, other_method })
+        Ok(ForwardAnswer { answer, not_leader, operated, acting_region, other_method })
     }
 
     /// Listens on loopback for as long as the tasks exist.
@@ -265,13 +264,10 @@ async fn a_call_is_passed_on_whole_and_its_answer_returned() {
 }
 
 #[tokio::test]
-async fn how_a_key_was_fingerprinted_is_read_from_nodes_of_both_versions() {
-    let newer = wire::FingerprintMethod { version: 2, selection: 3 };
-    let bench = Bench::new([ScriptedReply::OtherMethod(5, None), ScriptedReply::OtherMethod(0, Some(newer))]).await;
-    for (version, selection) in [(1, 5), (2, 3)] {
-        let failed = bench.router.call(&reserve("a"), in_ms(5_000)).await.unwrap_err();
-        assert_eq!(failed.failure, Failure::OtherMethod(FingerprintMethod { version, selection }));
-    }
+async fn the_leader_says_how_a_key_was_fingerprinted() {
+    let bench = Bench::new([ScriptedReply::OtherMethod(wire::FingerprintMethod { version: 2, selection: 3 })]).await;
+    let failed = bench.router.call(&reserve("a"), in_ms(5_000)).await.unwrap_err();
+    assert_eq!(failed.failure, Failure::OtherMethod(FingerprintMethod { version: 2, selection: 3 }));
 }
 
 #[tokio::test]

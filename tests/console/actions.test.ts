@@ -246,18 +246,6 @@ test("stored data of a key and of a tenant is erased after a confirmation, and t
   await own.stop();
 });
 
-test("stored data stays hidden at cluster version 10, whose audit log cannot record the request", async () => {
-  const old = await startNode("--initial-version", "10");
-  const reader = new Visitor(old.url);
-  await storeSecrets(old);
-  const form = await reader.page("show-response", { tenant: TENANT, key: "paid" });
-  assert.deepEqual(secretsIn((await reader.submit(form)).expect(409, /holdfast ctl upgrade/)), []);
-  assert.deepEqual(await auditOf(old), []);
-  await old.ctl("upgrade", "finish", "--reason", "all nodes are new");
-  await passes(async () => assert.deepEqual(secretsIn(await reader.submit(form)), [SECRETS.body]));
-  await old.stop();
-});
-
 test("a clock that is accepted moves log time", needs(findProgram("faketime"), "faketime"), async () => {
   const late = await startNode();
   const atLate = new Visitor(late.url);

@@ -33,5 +33,4 @@ fn pointers_and_keys_keep_their_bytes() {
     let large = [b"\x31\0\0\0\0\0\0\xea\x61acme\0k\0", &DIGEST.0[..]].concat();
     assert_eq!(by_expiry::large_answer(at, &key, &DIGEST), large);
     assert_eq!(by_expiry::scrub_mark(at), b"\x32\0\0\0\0\0\0\xea\x60");
-    assert_eq!(by_expiry::IN_USE, [2]);
 }

@@ -111,11 +111,10 @@ def test_the_backup_job_has_its_own_speed_deadline_and_identity() -> None:
         assert [pod["serviceAccountName"] for pod in pods.values()] == ["stores", "stores", "bucket"]
 
 
-def test_the_backup_job_tries_the_nodes_in_order_if_its_program_can() -> None:
+def test_the_backup_job_tries_the_nodes_in_order() -> None:
     nodes = "".join(f"https://holdfast-{n}.holdfast-nodes.holdfast.svc:7400," for n in (4, 5, 6))
-    for tag, first in {"": nodes, "0.10.0": nodes, "0.4.0@sha256:00": ""}.items():
-        pod = pods_of(render(EXAMPLE, regions(1, 4, 7, region="us", backup={"enabled": True}, image={"tag": tag})))
-        assert f"--address={first}https://holdfast.holdfast.svc:7400" in pod["backup"]["containers"][0]["args"]
+    pod = pods_of(render(EXAMPLE, regions(1, 4, 7, region="us", backup={"enabled": True})))
+    assert f"--address={nodes}https://holdfast.holdfast.svc:7400" in pod["backup"]["containers"][0]["args"]
 
 
 @pytest.mark.parametrize("shape", [{}, regions(1, 4, 7, region="us", backup={"enabled": True})], ids=["one", "three"])

@@ -111,16 +111,6 @@ def test_a_viewer_reads_and_an_operator_signs(holdfast: Path, processes: Process
     assert "a-operator for tester" in node.run("governance", "due", *socket).stdout
 
 
-def test_signing_waits_for_the_end_of_an_upgrade(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
-    node = start_node(holdfast, processes, tmp_path / "data", "--initial-version", "10")
-    node.run("ctl", "tenant", "create", "acme", *SIGNED)
-    assert "holdfast ctl upgrade" in node.run("governance", "done", "policy", *SIGNED, check=False).stderr
-    assert (results(node), days_left(node)) == (["not measured"] * 3, {})
-    node.run("ctl", "upgrade", "finish", *SIGNED)
-    node.run("governance", "done", "policy", *SIGNED)
-    assert days_left(node)["policy"] == 31
-
-
 def test_a_wrong_command_says_what_to_write(node: Node) -> None:
     for words, advice in [
         (["done", "budget", *SIGNED], "policy, trend, failover, incident"),

@@ -88,15 +88,6 @@ def test_sums_and_report_numbers_survive(
     assert requests(node) == {("acme", CHARGES, 6)}
 
 
-def test_reports_wait_for_the_upgrade(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
-    node = start_node(holdfast, processes, tmp_path / "data", "--initial-version", "10")
-    refused = send(node, report(1, charges()))
-    assert (refused.status, "holdfast ctl upgrade finish" in refused.text) == (503, True), refused.text
-    node.run("ctl", "upgrade", "finish", *SIGNED)
-    node.post("/v1/traffic", report(1, charges()))
-    assert requests(node) == {("acme", CHARGES, 3)}
-
-
 def test_a_service_reports_for_its_own_tenants_only(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
     node = start_node(holdfast, processes, tmp_path / "data", "--auth")
     admin = ["--address", f"unix:{tmp_path}/data/admin.sock"]

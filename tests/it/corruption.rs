@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast::rules::cluster_config::version::ClusterVersion;
 use rand::RngExt as _;
 use tokio::time::sleep;
 
@@ -26,7 +25,7 @@ const NAMES: &[&str] = &["damaged", "corrupt", "checksum", "does not open", "No 
 /// How the node was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopKind {
-    /// Cleanly: everything is in tables and blob files.
+    /// Cleanly: everything is in tables.
     Stopped,
     /// With SIGKILL: the latest writes are only in the log.
     Killed,
@@ -35,7 +34,7 @@ enum StopKind {
 /// The files of a stopped node, and what it had acknowledged.
 struct Specimen {
     data: PathBuf,
-    /// Acknowledged before a clean stop: in tables and blob files.
+    /// Acknowledged before a clean stop: in tables.
     old: Vec<AcknowledgedKey>,
     /// Acknowledged since the last start, in this order: in the log.
     new: Vec<AcknowledgedKey>,
@@ -47,8 +46,8 @@ fn server(data: &Path, logs: &Path) -> NodeCommand {
     start.flag("--write-buffer-bytes", 4 * 1024 * 1024)
 }
 
-async fn specimen(place: &TestFolder, end: StopKind, version: ClusterVersion) -> anyhow::Result<Specimen> {
-    let start = server(place.data(), place.root()).flag("--initial-version", version);
+async fn specimen(place: &TestFolder, end: StopKind) -> anyhow::Result<Specimen> {
+    let start = server(place.data(), place.root());
     let sizes = [0, 100, 2_000, 9_000, 60_000];
     let mut old = Vec::new();
     for from in [0, 200] {
@@ -99,14 +98,10 @@ impl Specimen {
         Ok(files.into_iter().map(|(_, path)| path).collect())
     }
 
-    fn trials(&self, version: ClusterVersion, random: &mut SeededRng) -> anyhow::Result<Vec<Trial>> {
+    fn trials(&self, random: &mut SeededRng) -> anyhow::Result<Vec<Trial>> {
         let mut trials = Vec::new();
         let mut logs = self.files(|name| name.ends_with(".log"))?;
         logs.sort();
-        if !version.has_log_segments() {
-            let live = logs.pop().context("there is no write-ahead log")?;
-            return damage::of_live_log(&live, random);
-        }
         let mut segments = self.files(|name| name.ends_with(".seg"))?;
         segments.sort();
         // The manifest may not list the newest one yet.
@@ -123,7 +118,6 @@ impl Specimen {
         }
         for (kind, flips, cuts) in [
             (".sst", 40, 12),
-            (".blob", 24, 8),
             ("MANIFEST", 40, 12),
             ("manifest", 4, 2),
             ("CURRENT", 12, 4),
@@ -131,9 +125,6 @@ impl Specimen {
             ("OPTIONS", 2, 1),
         ] {
             let files = self.files(|name| name.starts_with(kind) || name.ends_with(kind))?;
-            if kind == ".blob" && version >= ClusterVersion::RECORDS_BY_EXPIRY {
-                continue;
-            }
             ensure!(!files.is_empty(), "there is no {kind} to damage");
             for number in 0..flips + cuts {
                 let file = files.get(random.random_range(0..files.len())).context("no file")?;
@@ -143,7 +134,7 @@ impl Specimen {
             if kind == "MANIFEST" {
                 trials.extend(damage::cuts_at_borders(files.first().context("no file")?)?);
             }
-            if matches!(kind, ".sst" | ".blob" | "MANIFEST" | "manifest") {
+            if matches!(kind, ".sst" | "MANIFEST" | "manifest") {
                 let file = files.get(random.random_range(0..files.len())).context("no file")?.clone();
                 trials.push(Trial { file, damage: Damage::Removed, allowed: Allowed::RefuseOrRight });
             }
@@ -167,28 +158,22 @@ enum DamageResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_after_a_kill_is_detected_or_harmless() -> anyhow::Result<()> {
-    damage_again_and_again(StopKind::Killed, ClusterVersion::NEWEST).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_to_the_log_of_version_10_is_detected_or_harmless() -> anyhow::Result<()> {
-    damage_again_and_again(StopKind::Killed, ClusterVersion::FIRST).await
+    damage_again_and_again(StopKind::Killed).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_after_a_clean_stop_is_detected_or_harmless() -> anyhow::Result<()> {
-    // The last version with blob files.
-    damage_again_and_again(StopKind::Stopped, ClusterVersion(13)).await
+    damage_again_and_again(StopKind::Stopped).await
 }
 
-async fn damage_again_and_again(end: StopKind, version: ClusterVersion) -> anyhow::Result<()> {
+async fn damage_again_and_again(end: StopKind) -> anyhow::Result<()> {
     let seed = harness::seed(4)?;
     let mut random = SeededRng::new(seed);
     let place = TestFolder::new()?;
-    let specimen = specimen(&place, end, version).await?;
+    let specimen = specimen(&place, end).await?;
     let mut took = BTreeMap::new();
     let mut broken = Vec::new();
-    for (number, trial) in specimen.trials(version, &mut random)?.iter().enumerate() {
+    for (number, trial) in specimen.trials(&mut random)?.iter().enumerate() {
         let name = trial.file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let what = format!("{name} {:?}, {:?} allowed", trial.damage, trial.allowed);
         let kind = name.split(['-', '.']).next_back().unwrap_or_default().trim_matches(|c: char| c.is_ascii_digit());

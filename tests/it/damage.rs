@@ -172,52 +172,6 @@ pub(crate) fn of_segment(file: &Path, random: &mut SeededRng) -> anyhow::Result<
     Ok(damages.into_iter().map(|damage| Trial { file: file.to_owned(), damage, allowed: Allowed::Refuse }).collect())
 }
 
-/// All damage that is tested on the current write-ahead log of a killed node.
-pub(crate) fn of_live_log(file: &Path, random: &mut SeededRng) -> anyhow::Result<Vec<Trial>> {
-    let log = std::fs::read(file)?;
-    let records = records(&log);
-    let last = records.last().copied().context("the log in use is empty")?;
-    let end = last.at + last.bytes;
-    let mut trials = Vec::new();
-    let mut push = |damage, allowed| trials.push(Trial { file: file.to_owned(), damage, allowed });
-    let flip = |at: usize, bit: u8| (Damage::Flip { at: at as u64, bit }, allowed_of_flip(&log, &records, at, bit));
-    for _ in 0..64 {
-        let (damage, allowed) = flip(random.random_range(0..end), random.random_range(0..8));
-        push(damage, allowed);
-    }
-    // Every field of a header, in records from the front to the back.
-    for part in 0..8 {
-        let from = records.len() * part / 8;
-        let to = (records.len() * (part + 1) / 8).max(from + 1);
-        let record = records.get(random.random_range(from..to)).copied().unwrap_or(last);
-        let fields = [(0, 0), (3, 7), (4, 0), (4, 6), (5, 1), (5, 7), (6, 0), (6, 1), (6, 2), (6, 3), (6, 7)];
-        for (field, bit) in fields {
-            let (damage, allowed) = flip(record.at + field, bit);
-            push(damage, allowed);
-        }
-    }
-    for record in [last, records.get(records.len() * 2 / 3).copied().unwrap_or(last)] {
-        for to in [
-            record.at,
-            record.at + random.random_range(1..HEADER),
-            record.at + random.random_range(HEADER..record.bytes),
-        ] {
-            push(Damage::Cut { to: to as u64 }, Allowed::ForgetSuffix);
-        }
-    }
-    // What a power cut may leave after the last synced record: only zeroes, a part of a record, or noise.
-    push(Damage::Append { bytes: vec![0; 4096] }, Allowed::Right);
-    let whole =
-        records.iter().find(|record| record.bytes > 64).and_then(|record| log.get(record.at..record.at + record.bytes));
-    let whole = whole.context("no record of 64 bytes")?;
-    for part in [3, HEADER, whole.len() / 2, whole.len() - 1] {
-        push(Damage::Append { bytes: whole.get(..part).unwrap_or_default().to_vec() }, Allowed::Right);
-    }
-    let noise: Vec<u8> = (0..512).map(|_| random.random()).collect();
-    push(Damage::Append { bytes: noise }, Allowed::RefuseOrRight);
-    Ok(trials)
-}
-
 /// If a changed length makes a record extend past the end of the log, it cannot be distinguished from a truncated one.
 fn allowed_of_flip(log: &[u8], records: &[Record], at: usize, bit: u8) -> Allowed {
     let inside = records.iter().find(|record| record.at <= at && at < record.at + record.bytes);

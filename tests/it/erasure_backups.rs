@@ -145,15 +145,13 @@ fn wrong_lists(saved: &str) -> anyhow::Result<[(String, &'static str); 4]> {
     ])
 }
 
-/// The first backup is of a version of the cluster that had no erasure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_finds_the_erasures_of_later_backups() -> anyhow::Result<()> {
     let lost = TestFolder::new()?;
     let folder = &lost.root().join("backups");
-    let mut node = scrubbing(&lost, "")?.flag("--initial-version", 11).run().await?;
+    let mut node = scrubbing(&lost, "")?.run().await?;
     let erased = Marked::completed(&Client::grpc(node.address())?, "order", 1).await?;
     let first = Backup::make(&node, folder)?;
-    ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
     erase(&node, "--all-keys")?;
     let later = Backup::make(&node, folder)?;
     node.kill()?;

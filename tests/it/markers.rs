@@ -80,7 +80,7 @@ impl Marked {
         payload::body(self.number, 48).iter().map(|byte| char::from(b'a' + byte % 26)).collect()
     }
 
-    /// Every other one is large enough for a row of its own, or a blob file.
+    /// Every other one is large enough for a row of its own.
     fn response(&self) -> api::Envelope {
         let padding = payload::body(!self.number, if self.number.is_multiple_of(2) { 100 } else { 6_000 });
         api::Envelope { status: 201, headers: Vec::new(), body: [self.marker().as_bytes(), &padding].concat().into() }

@@ -36,15 +36,11 @@ pub(crate) fn ctl(node: &Node, words: &str, code: i32) -> anyhow::Result<String>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn erased_responses_leave_files_and_later_backups() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
-    // The first entries are in RocksDB's write-ahead log.
-    let node = server(&place, "")?.flag("--initial-version", 10).run().await?;
+    let node = server(&place, "")?.run().await?;
     let (client, backup) = (&Client::grpc(node.address())?, &place.root().join("backup.tar"));
     let single = Marked::completed(client, "order", 1).await?;
     let erase = |keys: &str, code| ctl(&node, &format!("data erase acme {keys} --actor ada --reason asked"), code);
-    ensure!(erase("--key order", 1)?.contains("upgrade finish"));
     let scrub_age = async || anyhow::Ok(Scraped::of(node.address()).await?.value("holdfast_scrub_age_seconds"));
-    ensure!(scrub_age().await?.is_infinite());
-    ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
     let scoped = Marked::completed(client, &key_in_scope("order", "ada"), 2).await?;
     let other = Marked::completed(client, "order-2", 3).await?;
     let of_bob = Marked::completed(client, &key_in_scope("order", "bob"), 4).await?;

@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast::rules::cluster_config::version::ClusterVersion;
 use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -199,11 +198,11 @@ async fn until_first_lie(trace: &Path) -> anyhow::Result<()> {
 }
 
 /// Cuts the power of a node repeatedly under load, and checks the history.
-async fn cut_again_and_again(cuts: u32, disk: DiskFault, version: ClusterVersion) -> anyhow::Result<()> {
+async fn cut_again_and_again(cuts: u32, disk: DiskFault) -> anyhow::Result<()> {
     let seed = harness::seed(7)?;
     let mut random = SeededRng::new(seed);
     let place = TestFolder::new()?;
-    let start = place.start().flag("--initial-version", version);
+    let start = place.start();
     if is_lying(disk) {
         start.run().await?.stop().await?;
     }
@@ -250,15 +249,7 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() -> anyhow::Result<()>
     if !available(&[Requirement::Strace])? {
         return Ok(());
     }
-    cut_again_and_again(harness::number("POWER_CUTS", CUTS)?, DiskFault::Slow(SYNC), ClusterVersion::NEWEST).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_power_cut_loses_nothing_with_the_log_of_version_10() -> anyhow::Result<()> {
-    if !available(&[Requirement::Strace])? {
-        return Ok(());
-    }
-    cut_again_and_again(CUTS, DiskFault::Slow(SYNC), ClusterVersion::FIRST).await
+    cut_again_and_again(harness::number("POWER_CUTS", CUTS)?, DiskFault::Slow(SYNC)).await
 }
 
 /// The planted bug: answers that do not wait for the disk.
@@ -267,7 +258,7 @@ async fn a_disk_that_does_not_sync_is_detected() -> anyhow::Result<()> {
     if !available(&[Requirement::Strace])? {
         return Ok(());
     }
-    match cut_again_and_again(1, DiskFault::SkipsSyncsAfter(TRUE_SYNCS), ClusterVersion::NEWEST).await {
+    match cut_again_and_again(1, DiskFault::SkipsSyncsAfter(TRUE_SYNCS)).await {
         Err(error) if format!("{error:#}").contains("broken promises") => Ok(()),
         // The manifest of the log was written after a lost record.
         Err(error) if format!("{error:#}").contains("lacks the synced records") => Ok(()),

@@ -267,9 +267,9 @@ async fn a_contract_has_the_resolved_policy_and_an_etag_that_changes_with_it() -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lapsed_and_suspended_keys_are_claimed_from_version_11_on() -> anyhow::Result<()> {
+async fn lapsed_and_suspended_keys_are_claimed() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
-    let node = place.start().flag("--initial-version", 10).run().await?;
+    let node = place.start().run().await?;
     let (address, client) = (node.address(), Client::grpc(node.address())?);
     let mut position = String::new();
     for key in ["suspended/1", "released/1"] {
@@ -278,19 +278,6 @@ async fn lapsed_and_suspended_keys_are_claimed_from_version_11_on() -> anyhow::R
     watch(address, &mut position, 0).await?;
     make(&client, "lapsed/1").await?;
     ensure!(watch(address, &mut position, 30_000).await? == ["lapsed/1 lapsed"]);
-    ensure!(claim(address, "lapsed/1", false).await? == json!({ "outcome": "not_claimable", "state": "lapsed" }));
-    let refused = claim(address, "suspended/1", true).await?;
-    ensure!(text(&refused, "code") == "change-refused" && text(&refused, "detail").contains("upgrade finish"));
-
-    let request = json!({ "method": "POST", "path": "/upload", "partial": true });
-    let partial =
-        http::post(address, "/v1/reserve", &json!({ "tenant": TENANT, "key": "k", "request": request })).await?;
-    ensure!(partial.code() == "change-refused", "a node of 0.1.0 would compute another fingerprint");
-
-    let mut finish = Command::new(crate::binary());
-    finish.args(["ctl", "--address", &address.to_string(), "upgrade", "finish", "--actor", "ada", "--reason", "done"]);
-    let finished = finish.output()?;
-    ensure!(finished.status.success(), "{finished:?}");
     for (key, include_released, outcome) in [
         ("released/1", true, "not_claimable"),
         ("suspended/1", false, "not_claimable"),

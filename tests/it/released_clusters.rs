@@ -3,17 +3,20 @@
 //! Each has the keys of [`check_keys`], of the tenant `shop` under a critical policy. All but the backup also have them
 //! with the prefix `later-`: in the regions, those were reserved in `us`.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use base64::Engine as _;
+use holdfast::storage::store::read_identity;
 use serde_json::{Value, json};
 
 use crate::harness::{self, NodeCommand, TestFolder};
 use crate::http;
 use crate::key_calls::AGREEMENT_TIMEOUT;
+use crate::machine_faults::{Requirement, available};
 use crate::personal_data::ctl;
 
 pub(crate) fn archive_of(name: &str) -> PathBuf {
@@ -57,10 +60,10 @@ async fn check_keys(node: SocketAddr, prefix: &str) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_node_of_0_9_0_has_all_its_keys_before_and_after_the_upgrade() -> anyhow::Result<()> {
-    for version in [10, 16] {
+    for (version, active) in [(10, 17), (16, 16)] {
         let place = unpack(&archive_of(&format!("0.9.0-killed-{version}")))?;
         let mut node = place.start().run().await?;
-        ensure!(ctl(&node, "upgrade", 0)?.contains(&format!("active version: {version}")));
+        ensure!(ctl(&node, "upgrade", 0)?.contains(&format!("active version: {active}")));
         check_keys(node.address(), "later-").await?;
         ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
         node.kill()?;
@@ -68,6 +71,34 @@ async fn a_killed_node_of_0_9_0_has_all_its_keys_before_and_after_the_upgrade() 
         check_keys(node.address(), "").await?;
         node.stop().await?;
     }
+    Ok(())
+}
+
+/// Kills the first start at each of its syncs. Only the logs have the later keys.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kill_during_the_conversion_loses_no_key() -> anyhow::Result<()> {
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    let mut formats = BTreeSet::new();
+    for call in ["fsync", "fdatasync"] {
+        for number in 1.. {
+            let place = unpack(&archive_of("0.9.0-killed-10"))?;
+            let strace =
+                format!("strace -D -f -qq -o /dev/null -e trace={call} -e inject={call}:signal=KILL:when={number}");
+            let killed = place.start().wrapped_by(strace.split(' ').map(str::to_owned).collect());
+            if killed.try_run().await?.is_ok() {
+                break;
+            }
+            let identity = read_identity(place.data())?.context("no identity")?;
+            formats.insert((identity.version, place.data().join("log").exists(), identity.log_segments));
+            let node = place.start().run().await?;
+            for prefix in ["", "later-"] {
+                check_keys(node.address(), prefix).await.with_context(|| format!("after {call} {number}"))?;
+            }
+        }
+    }
+    ensure!(formats.len() == 4, "the kills have missed a step of the conversion: {formats:?}");
     Ok(())
 }
 

@@ -254,8 +254,7 @@ async fn a_cluster_that_gets_its_second_region_is_not_restored() -> anyhow::Resu
 /// An older one could not be closed, and other regions would not learn which keys it may have forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_has_the_newest_version() -> anyhow::Result<()> {
-    let place = TestFolder::new()?;
-    place.start().flag("--initial-version", 11).run().await?.stop().await?;
+    let place = crate::released_clusters::unpack(&crate::released_clusters::archive_of("0.9.0"))?;
     restore(place.data(), &[]).await?;
     let node = place.start().run().await?;
     let outcome = ReserveCall::new("any", 1).outcome(&Client::grpc(node.address())?).await?;

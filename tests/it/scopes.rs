@@ -17,21 +17,13 @@ pub(crate) fn scoped(scope: &str, key: &str) -> anyhow::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scoped_keys_are_stored_from_version_12_on_and_found_by_their_scope() -> anyhow::Result<()> {
+async fn scoped_keys_are_found_by_their_scope() -> anyhow::Result<()> {
     let (place, key) = (TestFolder::new()?, scoped("user-7", "order-1")?);
-    let node = place.start().flag("--initial-version", 11).run().await?;
+    let node = place.start().run().await?;
     let (address, client) = (node.address(), Client::grpc(node.address())?);
     let ctl = |words: &str| {
         Command::new(crate::binary()).args(["ctl", "--address", &address.to_string()]).args(words.split(' ')).output()
     };
-    let refused =
-        http::post(address, "/v1/reserve", &json!({ "tenant": TENANT, "key": key, "fingerprint": "aa" })).await?;
-    ensure!(refused.code() == "change-refused", "a node of 0.2.0 could not read the log: {refused:?}");
-    let resolved =
-        ctl(&format!("key resolve {TENANT} {key} --executed-status 201 --fencing 1.1 --actor a --reason b"))?;
-    ensure!(String::from_utf8_lossy(&resolved.stderr).contains("upgrade finish"), "{resolved:?}");
-    ensure!(ctl("upgrade finish --actor a --reason b")?.status.success());
-
     let grant = ReserveCall::new(&key, 1).granted(&client).await?;
     key_calls::complete(&client, &key, &grant, &payload::envelope(1, 10)).await?;
     for (scope, exists) in [("user-7", true), ("user-8", false)] {

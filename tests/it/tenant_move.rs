@@ -284,15 +284,10 @@ async fn a_move_that_is_badly_prepared_does_not_begin() -> anyhow::Result<()> {
     expect_once(service, &[both], "early").await?;
 
     // The endpoint fails open, but not because of the new cluster. The old one gets its grant back.
-    let Clusters { old, source, target, service, .. } = &mut clusters;
+    let Clusters { old, target, service, .. } = &mut clusters;
     target.kill()?;
     ensure!(charge(both, "outage").await?.code() == "store-unavailable" && service.arrivals("outage") == 0);
-    expect_once(service, &[old], "outage").await?;
-
-    let place = TestFolder::new()?;
-    let earlier = place.start().server().critical().flag("--partitions", 1).flag("--initial-version", 12).run().await?;
-    policies::apply(earlier.address(), 0, policy).await?;
-    move_tenant(source, &earlier, "", "upgrade finish").await.map(drop)
+    expect_once(service, &[old], "outage").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

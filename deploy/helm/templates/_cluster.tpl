@@ -47,17 +47,14 @@ host: {{ $own.host | default (printf "%s-{n}.%s-nodes.%s.svc" $name $name .Relea
 
 {{/*
 The addresses that the backup job tries, in their order. Nodes have different tables, so a job that let the Service choose would often
-send the whole store again, and could not continue the upload of a killed job. A program before 0.6.0 gets only the Service: it takes
-no list, or does not pass over a node that is not ready.
+send the whole store again, and could not continue the upload of a killed job.
 */}}
 {{- define "holdfast.backupAddresses" -}}
 {{- $name := include "holdfast.name" . }}
 {{- $own := include "holdfast.own" . | fromYaml }}
 {{- $scheme := empty .Values.tls.secretName | ternary "http" "https" }}
-{{- if not (regexMatch `^v?0\.[1-5]\b` (.Values.image.tag | default "")) }}
 {{- range until (int $own.count) -}}
 {{ $scheme }}://{{ $name }}-{{ add $own.firstNodeId . }}.{{ $name }}-nodes.{{ $.Release.Namespace }}.svc:7400,
-{{- end }}
 {{- end -}}
 {{ $scheme }}://{{ $name }}.{{ .Release.Namespace }}.svc:7400
 {{- end }}

@@ -139,7 +139,7 @@ fn status_text(status: &v1::ProtectionStatusResponse) -> String {
     let time = |unix_ms| time(unix_ms).unwrap_or_else(|| "-".to_owned());
     let encryption = match named(&status.root_key_id) {
         Some(id) => format!("on, with root key {id}"),
-        None => "off: it begins when all nodes have the same root key, and the cluster has version 12".to_owned(),
+        None => "off: it begins when all nodes have the same root key".to_owned(),
     };
     let nodes = status.nodes.iter().map(|node| {
         let root_key = if node.reachable { named(&node.root_key_id).unwrap_or("none") } else { "(no reply)" };

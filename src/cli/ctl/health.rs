@@ -6,10 +6,7 @@ use serde_json::json;
 /// The lines on new keys and on further losses.
 pub(super) fn summary(status: &v1::StatusResponse) -> String {
     let refusing = &status.refusing;
-    let Some(health) = &status.health else {
-        let grants = if refusing.is_empty() { "not known: a node before 0.4.0 checks only its disk" } else { refusing };
-        return format!("new grants   {grants}\n");
-    };
+    let Some(health) = &status.health else { return String::new() };
     let grants = match health.new_keys.as_str() {
         _ if health.findings.iter().any(|finding| finding.kind == "closed") => {
             "refused: the cluster is closed".to_owned()

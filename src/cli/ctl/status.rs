@@ -36,11 +36,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, flags: Status) ->
 }
 
 fn is_healthy(status: &v1::StatusResponse) -> bool {
-    if let Some(health) = &status.health {
-        return health.well;
-    }
-    // A node before 0.4.0 makes no judgement.
-    status.refusing.is_empty() && status.groups.iter().all(|group| group.state == SERVING && !group.clock_held)
+    status.health.as_ref().is_some_and(|health| health.well)
 }
 
 fn text(status: &v1::StatusResponse) -> String {

@@ -65,11 +65,10 @@ fn text(response: &v1::UpgradeResponse) -> String {
     let heads = ["node", "region", "program", "knows up to", "recorded"];
     let rows = response.nodes.iter().map(|node| {
         let known = |text: String| if node.reachable { text } else { "no reply".to_owned() };
-        let program = if node.program.is_empty() { "0.1.0".to_owned() } else { corrected_program(&node.program) };
         [
             node.node_id.to_string(),
             node.region.clone(),
-            known(program),
+            known(node.program.clone()),
             known(node.newest_version.to_string()),
             known(node.recorded_version.to_string()),
         ]
@@ -84,7 +83,7 @@ fn document(response: &v1::UpgradeResponse) -> serde_json::Value {
             "node_id": node.node_id,
             "region": node.region,
             "reachable": node.reachable,
-            "program": corrected_program(&node.program),
+            "program": node.program,
             "newest_version": node.newest_version,
             "recorded_version": node.recorded_version,
         })
@@ -96,27 +95,9 @@ fn document(response: &v1::UpgradeResponse) -> serde_json::Value {
     })
 }
 
-/// The reported program with its real number. Nodes of 0.2.0 report 0.1.0, and those of 0.1.0 report nothing.
-fn corrected_program(reported: &str) -> String {
-    reported.strip_prefix("0.1.0 ").map_or_else(|| reported.to_owned(), |commit| format!("0.2.0 {commit}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_released_program_is_shown_with_its_own_number() {
-        let node =
-            |program: &str| v1::NodeVersion { reachable: true, program: program.to_owned(), ..Default::default() };
-        let nodes = ["", "0.1.0 (8c27d07a)", "0.3.0 (1234abcd)"].map(node).to_vec();
-        let response = v1::UpgradeResponse { active_version: 10, newest_version: 11, nodes };
-        let shown = text(&response);
-        for program in ["0.1.0", "0.2.0 (8c27d07a)", "0.3.0 (1234abcd)"] {
-            assert_eq!(shown.matches(program).count(), 1, "{program} in\n{shown}");
-        }
-        assert_eq!(document(&response)["nodes"][1]["program"], "0.2.0 (8c27d07a)");
-    }
 
     #[test]
     fn the_next_step_follows_from_the_nodes() {

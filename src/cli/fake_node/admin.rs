@@ -50,8 +50,10 @@ impl Admin for FakeAdmin {
         let state = if self.fault == Fault::None { "serving" } else { "stopped" };
         let group = v1::GroupStatus { state: state.to_owned(), ..v1::GroupStatus::default() };
         let region = "eu".to_owned();
+        let new_keys = "granted".to_owned();
+        let health = Some(v1::Health { well: true, new_keys, ..Default::default() });
         let status =
-            v1::StatusResponse { node_id: 1, region, partitions: 2, groups: vec![group], ..Default::default() };
+            v1::StatusResponse { node_id: 1, region, partitions: 2, groups: vec![group], health, ..Default::default() };
         Ok(Response::new(status))
     }
 
@@ -293,11 +295,11 @@ impl Admin for FakeAdmin {
             reachable: true,
             program: program.to_owned(),
             newest_version,
-            recorded_version: 10,
+            recorded_version: 16,
         };
         let silent = v1::NodeVersion { node_id: 3, region: "eu".to_owned(), ..v1::NodeVersion::default() };
-        let nodes = vec![node(1, "0.2.0", 11), node(2, "", 10), silent];
-        Ok(Response::new(v1::UpgradeResponse { active_version: 10, newest_version: 11, nodes }))
+        let nodes = vec![node(1, "0.10.0", 17), node(2, "0.9.0", 16), silent];
+        Ok(Response::new(v1::UpgradeResponse { active_version: 16, newest_version: 17, nodes }))
     }
 
     async fn finish_upgrade(&self, _: Request<v1::FinishUpgradeRequest>) -> RpcResult<v1::UpgradeResponse> {

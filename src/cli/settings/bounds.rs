@@ -5,7 +5,6 @@ use std::fmt;
 use holdfast_client::fingerprint::{FINGERPRINT_VERSION, FINGERPRINT_VERSION_2};
 
 use crate::base::limits;
-use crate::rules::cluster_config::version::ClusterVersion;
 
 /// The lowest and the highest value of a setting, both allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +38,6 @@ pub(crate) const BOUNDS: [SettingBounds; 13] = [
         name: "fingerprint_version",
         least: FINGERPRINT_VERSION as u64,
         most: FINGERPRINT_VERSION_2 as u64,
-    },
-    SettingBounds {
-        name: "initial_version",
-        least: ClusterVersion::FIRST.0 as u64,
-        most: ClusterVersion::NEWEST.0 as u64,
     },
     // Below 1 KiB, hardly any error response fits.
     SettingBounds { name: "max_envelope_body_bytes", least: 1_024, most: limits::MAX_ENVELOPE_BODY_BYTES as u64 },

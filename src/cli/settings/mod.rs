@@ -23,7 +23,6 @@ pub(crate) use self::cluster_source::{MAX_JOIN, listen_address};
 use crate::base::limits;
 use crate::base::telemetry::LogFormat;
 use crate::base::telemetry::traces::SampleRatio;
-use crate::rules::cluster_config::version::ClusterVersion;
 
 /// The settings of a node from one source: the flags and the environment, or the file. `None`: not set there.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args, serde::Deserialize, serde::Serialize)]
@@ -170,17 +169,10 @@ pub(crate) struct Settings {
     pub(crate) severity: Option<String>,
 
     /// Fingerprint version of new keys, where the store computes the fingerprint. Version 2 also compares multipart
-    /// bodies by their parts, compressed bodies by their content, exact numbers, and the parameters of a query. Without
-    /// the setting, it is 2 once the cluster has version 11, and 1 before.
+    /// bodies by their parts, compressed bodies by their content, exact numbers, and the parameters of a query.
     /// Existing keys keep their version
     #[arg(long, env = "HOLDFAST_FINGERPRINT_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub(crate) fingerprint_version: Option<u64>,
-
-    /// Version with which a new cluster starts; the lowest among its founders counts. Nodes can return to
-    /// Holdfast 0.1.0 with 10, to 0.2.0 with 11, to 0.3.0 with 12, to 0.4.0 with 13, to 0.5.0 with 14, and to 0.6.0
-    /// or 0.7.0 with 15, until `holdfast ctl upgrade finish`. It has no effect on an existing cluster.
-    #[arg(long, env = "HOLDFAST_INITIAL_VERSION", hide_env_values = true, value_name = "VERSION")]
-    pub(crate) initial_version: Option<u64>,
 
     /// Maximum size of the body of a response envelope, in bytes
     #[arg(long, env = "HOLDFAST_MAX_ENVELOPE_BODY_BYTES", hide_env_values = true, value_name = "BYTES")]
@@ -275,7 +267,6 @@ impl Settings {
             health_metrics: Some(true),
             insecure: Some(false),
             node_id: Some(1),
-            initial_version: Some(ClusterVersion::NEWEST.0.into()),
             partitions: Some(limits::DEFAULT_PARTITIONS),
             on_lost_disk: Some("refuse".to_owned()),
             severity: Some(crate::rules::policy::Severity::High.to_string()),
@@ -332,7 +323,6 @@ impl Settings {
             on_lost_disk: self.on_lost_disk.or(other.on_lost_disk),
             severity: self.severity.or(other.severity),
             fingerprint_version: self.fingerprint_version.or(other.fingerprint_version),
-            initial_version: self.initial_version.or(other.initial_version),
             max_envelope_body_bytes: self.max_envelope_body_bytes.or(other.max_envelope_body_bytes),
             max_connections: self.max_connections.or(other.max_connections),
             linger_ms: self.linger_ms.or(other.linger_ms),

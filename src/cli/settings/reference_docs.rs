@@ -54,7 +54,7 @@ fn without_default(name: &str) -> &'static str {
     match name {
         "homes" => "the region",
         "tenants" => "that of the data directory; `registered` in a new one",
-        "fingerprint_version" => "that of the cluster: 2 from [version 11](../operations/upgrade.md) on, 1 before",
+        "fingerprint_version" => "`2`",
         "root_key_file" | "root_key_command" => "none: no [encryption](../guides/personal-data.md)",
         "otlp_endpoint" => "none: no [traces](../guides/traces.md)",
         "console" => {

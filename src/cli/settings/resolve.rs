@@ -124,8 +124,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
             None => None,
             version => u32::try_from(bounded("fingerprint_version", version)?).ok(),
         },
-        initial_version: u32::try_from(bounded("initial_version", settings.initial_version)?)
-            .map_or(ClusterVersion::FIRST, ClusterVersion),
+        first_version: ClusterVersion::NEWEST,
         max_envelope_body_bytes: size("max_envelope_body_bytes", settings.max_envelope_body_bytes)?,
         max_connections: size("max_connections", settings.max_connections)?,
         drain: Duration::from_millis(bounded("drain_ms", settings.drain_ms)?),

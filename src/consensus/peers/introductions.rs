@@ -1,5 +1,5 @@
 //! Carries the introductions and marks of [`runs`](super::runs) between nodes: in the metadata of calls, in the replies to
-//! `Hello`, and in the messages of streams. Programs before 0.4.0 send none, and are not checked.
+//! `Hello`, and in the messages of streams.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use super::{CLUSTER_HEADER, CallerRefused, Client, Peers, RunMismatch, TO_HEADER};
+use super::{CLUSTER_HEADER, CallerRefused, Client, EARLIER_CLUSTER_HEADER, Peers, RunMismatch, TO_HEADER};
 use crate::base::limits;
 use crate::base::peer_proto::v1::{HelloReply, Introduction, Node};
 use crate::base::telemetry::metrics::{self, Hazard};
@@ -52,8 +52,8 @@ impl Peers {
         let Ok((_, disk)) = self.identify_caller(metadata) else {
             let meant = metadata.get(TO_HEADER).and_then(|to| to.to_str().ok()?.split_once('/'));
             if let Some((_, disk)) = meant.filter(|(number, _)| number.parse() == Ok(self.me.node_id)) {
-                let is_same_cluster =
-                    metadata.get(CLUSTER_HEADER).is_some_and(|id| id == self.facts.cluster_id.as_str());
+                let cluster = metadata.get(CLUSTER_HEADER).or_else(|| metadata.get(EARLIER_CLUSTER_HEADER));
+                let is_same_cluster = cluster.is_some_and(|id| id == self.facts.cluster_id.as_str());
                 self.runs.check_predecessor(self.me.node_id, disk, is_same_cluster);
             }
             return HelloReply { known_nodes: self.runs.published_nodes(), ..reply };

@@ -2,8 +2,8 @@
 //! run in a mark. That is a third of a heartbeat and its reply. The receiver restores vote and run before any check.
 //!
 //! A stream delivers in order or ends, so both ends have the same previous message, and a new stream begins with a whole
-//! one. Programs before 0.6.0 would refuse abridged messages. So each end announces in the metadata of the stream that it
-//! reads them: what it said on an earlier stream would be wrong after a rollback of its program.
+//! one. Each end announces in the metadata of the stream that it reads abridged messages: nodes of the last release send them
+//! only then.
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 

@@ -47,7 +47,7 @@ pub(super) async fn run(router: Router, cluster: Arc<Cluster>) {
     loop {
         tokio::time::sleep(POLL).await;
         let group = protection.config_group();
-        let coordinates = group.leader().leads && group.cluster_config().version.has_data_protection();
+        let coordinates = group.leader().leads;
         if coordinates && let Err(error) = step(&router, &cluster).await {
             tracing::debug!(%error, "a change of keys or cleanups failed: it is tried again");
         }

@@ -33,7 +33,7 @@ pub(super) async fn run(router: Router, store: Arc<Store>, interval: Duration) {
         let now_ms = clock::wall_unix_ms();
         // The clock may have been set back.
         due_ms = due_ms.min(slot_after(now_ms));
-        if now_ms < due_ms || !store.log().has_segments() {
+        if now_ms < due_ms {
             continue;
         }
         due_ms = slot_after(now_ms);

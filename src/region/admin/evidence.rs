@@ -90,7 +90,7 @@ impl<'a> Reports<'a> {
         let now_unix_ms = clock::wall_unix_ms();
         *lock(&self.region.reports.scraped_at_unix_ms) = Some(now_unix_ms);
         let mut samples = page.metric(&catalog::REVIEW_DUE);
-        if !self.region.config().is_recovered() || !self.region.cluster_config().version.has_reviews() {
+        if !self.region.config().is_recovered() {
             return;
         }
         // Read errors are reported by other metrics.

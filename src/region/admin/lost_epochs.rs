@@ -10,11 +10,9 @@ use crate::storage::codec::pb::LostEntries;
 use crate::storage::store::StoreError;
 
 impl HomeAdmin<'_> {
-    /// The longest retention that a key of a lost region may have, in milliseconds. `None` in a cluster whose version
-    /// cannot store that.
+    /// The longest retention that a key of a lost region may have, in milliseconds. `None` without global groups.
     pub(crate) async fn longest_retention_ms(self) -> Result<Option<u64>, Failure> {
-        let Some(global) = self.region.global().filter(|_| self.region.cluster_config().version.has_registration())
-        else {
+        let Some(global) = self.region.global() else {
             return Ok(None);
         };
         self.retention_covering(global.replicas().map(|replica| replica.group().clone()).collect()).await.map(Some)

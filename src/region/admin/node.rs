@@ -93,15 +93,6 @@ impl NodeAdmin<'_> {
             self.region.partitions.get(usize::from(partition.0)).ok_or_else(|| unexpected_reply(&partition))?;
         let _leader = partition.wait_for_leader(until).await?;
         let accept = partition.accept_clock(Some(signature.clone()))?;
-        let version = self.region.cluster_config().version;
-        if !version.has_clock_jumps() {
-            // A group notices a jump with its next entry.
-            partition.propose(LogOperation::Tick).await?;
-            if partition.is_clock_held() {
-                let lacks = "jump of the clock that keeps records for their retention";
-                return Err(InvalidInput::NeedsUpgrade { version, lacks }.into());
-            }
-        }
         partition.propose(accept).await?;
         if let Some(view) = partition.global_view.as_ref().filter(|_| !self.region.is_single_region()) {
             let accept = partition.accept_clock(None).map_err(Failure::into_indefinite)?;

@@ -127,13 +127,13 @@ impl<'a> DataProtection<'a> {
         self.region.config.client.group()
     }
 
-    /// New data keys under this node's first root key. `None` if it has none, or the cluster's version has no encryption.
+    /// New data keys under this node's first root key. `None` if it has none.
     ///
     /// # Errors
     /// If the system has no randomness, or the present keys cannot be unwrapped.
     pub(crate) fn rotation(self) -> Result<Option<KeyringChange>, Failure> {
         let (state, roots) = (self.config_group().state(), self.root_keys());
-        if roots.first().is_none() || !state.cluster_config.version.has_data_protection() {
+        if roots.first().is_none() {
             return Ok(None);
         }
         let seed = (self.region.settings.generate_secret)().map_err(no_keys)?;

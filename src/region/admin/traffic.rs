@@ -21,15 +21,9 @@ impl Traffic<'_> {
     /// `until` bounds the wait for that.
     ///
     /// # Errors
-    /// If there is no outcome, or the cluster's version is before 11. The report can be sent again in any case.
+    /// If there is no outcome. The report can be sent again.
     pub(crate) async fn report(self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
         self.check_recovered()?;
-        let version = self.region.cluster_config().version;
-        if !version.has_traffic() {
-            // Not invalid input: a reporter drops a report that is refused as such.
-            let reason = InvalidInput::NeedsUpgrade { version, lacks: "reports of traffic" }.to_string();
-            return Err(Cause::other(reason, LONGEST_RETRY).definite());
-        }
         self.region.disk().check()?;
         self.region.config.client.propose_traffic(report, until).await
     }

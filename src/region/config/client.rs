@@ -20,11 +20,6 @@ use crate::rules::cluster_config::{self, ClusterConfig};
 use crate::rules::traffic::Report;
 use crate::storage::codec::batch::LogOperation;
 
-/// Why a restored cluster of an older version gets no second region: that one would not flag the keys that this one may
-/// have forgotten.
-const RESTORED_CLUSTER_REFUSAL: &str = "this region was restored from a backup, and other regions can learn that only from \
-    version 12 of the cluster on: run `holdfast ctl upgrade finish` first";
-
 /// The cluster configuration, as this node has applied it.
 pub(crate) struct ConfigClient {
     first_partition: Partition,
@@ -65,14 +60,6 @@ impl ConfigClient {
         match self.global_view() {
             None => {
                 let _leader = self.first_partition.wait_for_leader(until).await?;
-                let is_more = matches!(
-                    command.kind,
-                    cluster_config::ConfigChange::ChangeRegion { change: RegionChange::Add { .. }, .. }
-                );
-                let state = self.first_partition.group.state();
-                if is_more && state.is_restored() && !state.cluster_config.version.has_global_restores() {
-                    return Ok(cluster_config::ConfigReply::Refused { why: RESTORED_CLUSTER_REFUSAL.to_owned() });
-                }
                 self.first_partition.propose_config(command).await
             }
             Some(view) => {

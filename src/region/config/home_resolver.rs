@@ -68,14 +68,6 @@ impl HomeResolver {
     /// The home of a key. A tagged key names it. For an untagged key it is the tenant's home, or follows from the key's
     /// hash. `None` while it depends on configuration that this node does not have yet.
     pub(crate) fn resolve(&self, key: &RecordKey) -> Result<Option<HomeId>, InvalidInput> {
-        if key.key.is_scoped() {
-            let (is_recovered, version) = (self.is_recovered(), self.cluster_config().version);
-            if !version.has_scoped_keys() {
-                // A node of an earlier version would stop at the log entry. After a crash the version is not known yet.
-                let refusal = InvalidInput::NeedsUpgrade { version, lacks: "scoped keys" };
-                return if is_recovered { Err(refusal) } else { Ok(None) };
-            }
-        }
         let config = self.cluster_config();
         let tenant = config.tenants.get(&key.tenant);
         if tenant.is_none() && self.tenants == AllowedTenants::Registered {

@@ -3,9 +3,9 @@
 
 pub(super) mod client;
 pub(super) mod home_resolver;
-pub(super) mod initial_version;
 pub(super) mod owner;
 pub(super) mod policy_cache;
 mod policy_tracker;
 pub(crate) mod service;
 pub(super) mod vault_cache;
+pub(super) mod version;

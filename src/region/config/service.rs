@@ -188,16 +188,12 @@ impl ConfigService {
             .unwrap_or_else(|_| self.unnamed_severity())
     }
 
-    /// How fingerprints of an endpoint's new keys are computed: the version from the settings or else from the cluster's
-    /// version, the selection from its policy. If the policies cannot be read, no key is granted, and the record of a known key names its own method.
+    /// How fingerprints of an endpoint's new keys are computed: the version from the settings, the selection from its policy.
+    /// If the policies cannot be read, no key is granted, and the record of a known key names its own method.
     #[must_use]
     pub(crate) fn fingerprint_method(&self, tenant: &TenantId, endpoint: &EndpointName) -> FingerprintMethod {
         let selection = self.with_effective_policy(tenant, endpoint, |policy, _| policy.selection).unwrap_or(BUILT_IN);
-        let by_cluster = || match self.cluster_config().version.has_new_fingerprints() {
-            true => FINGERPRINT_VERSION_2,
-            false => FINGERPRINT_VERSION,
-        };
-        FingerprintMethod { version: self.fingerprint_version.unwrap_or_else(by_cluster), selection }
+        FingerprintMethod { version: self.fingerprint_version.unwrap_or(FINGERPRINT_VERSION_2), selection }
     }
 
     /// Returns the selection with this number. Waits until this node has applied it.

@@ -233,9 +233,7 @@ impl KeyService {
             }
         }
         // Right before the proposal: a data key may be retired while the call waits.
-        if let CommandKind::Checkpoint { checkpoint, .. } = &mut kind
-            && self.config.cluster_config().version.has_data_protection()
-        {
+        if let CommandKind::Checkpoint { checkpoint, .. } = &mut kind {
             checkpoint.stored_at = served.partition.group.state().log_time;
             *checkpoint = served.partition.with_vault(|vault| vault.store_checkpoint(&call.key, checkpoint))?;
         }
@@ -277,40 +275,12 @@ impl KeyService {
     ) -> Result<Located<GrantOutcome>, Failure> {
         let mut checkpoint = call.checkpoint.clone();
         let command = |token| {
-            // A replica of an older program would store a checkpoint that the others ignore.
-            let version = self.config.cluster_config().version;
-            if version.has_saga_stages() {
-                let stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data);
-                checkpoint.saga_stage =
-                    stage.map(|stage| Box::new(SagaStage { is_kept: version.keeps_sagas(), ..stage }));
-            } else if SagaStage::of(token, &checkpoint.name, &checkpoint.data).is_some() {
-                // Clients do not warn of a saga's lost send, because they rely on the store to keep the order.
-                static WARNING: std::sync::Once = std::sync::Once::new();
-                WARNING.call_once(|| {
-                    tracing::warn!(
-                        "before version 15 of the cluster, a late checkpoint can make a saga repeat steps without a \
-                         flag: run `holdfast ctl upgrade finish`"
-                    );
-                });
-            }
+            let is_kept = self.config.cluster_config().version.keeps_sagas();
+            let stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data);
+            checkpoint.saga_stage = stage.map(|stage| Box::new(SagaStage { is_kept, ..stage }));
             CommandKind::Checkpoint { token, checkpoint }
         };
         self.change_grant(&call.grant, until, command).await
-    }
-
-    /// The scope of a Claim: the widest one that the caller accepts and every node applies.
-    fn claim_scope(&self, call: &ClaimCall) -> Result<ClaimScope, Failure> {
-        let version = self.config.cluster_config().version;
-        match (version.has_claim_scopes(), call.include_released) {
-            (true, true) => Ok(ClaimScope::Unfinished),
-            (true, false) => Ok(ClaimScope::Lapsed),
-            // After a crash the version may be an earlier one than before.
-            (false, true) if !self.config.is_recovered() => {
-                Err(Cause::NotApplied("the version of the cluster".to_owned()).definite())
-            }
-            (false, true) => Err(InvalidInput::NeedsUpgrade { version, lacks: "claims of released keys" }.into()),
-            (false, false) => Ok(ClaimScope::OutcomeUnknown),
-        }
     }
 
     /// Claims a key whose attempt ended without an outcome.
@@ -318,8 +288,7 @@ impl KeyService {
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub(crate) async fn claim(&self, call: &ClaimCall, until: Monotonic) -> Result<Located<ClaimOutcome>, Failure> {
-        // Before the call is forwarded: a leader of an older program would ignore `include_released`.
-        let scope = self.claim_scope(call)?;
+        let scope = if call.include_released { ClaimScope::Unfinished } else { ClaimScope::Lapsed };
         let mut served = self.lead_key_call(&call.key, until).await?;
         self.check_move(&call.key, call.nonce.as_ref())?;
         let is_seal = call.nonce.as_ref().is_some_and(|nonce| nonce.as_bytes() == SEAL_NONCE);

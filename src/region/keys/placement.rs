@@ -88,9 +88,7 @@ impl Partition {
 
     /// Places a key that is not registered.
     pub(crate) fn place_fixed(&self, key: &RecordKey, home: HomeId) -> Placement {
-        let is_stored = key.time_ms().is_none()
-            && self.shared_view(&home).is_some()
-            && self.homes.cluster_config().version.has_registration();
+        let is_stored = key.time_ms().is_none() && self.shared_view(&home).is_some();
         Placement::fixed(home, key, if is_stored { Homing::Fixed } else { Homing::Implied })
     }
 

@@ -33,8 +33,7 @@ impl LeaderCall<'_> {
     /// What a `Claim` is about to grant: the request of the key's last grant. `None` if it has none.
     pub(super) fn intent_of_claim(&self, key: &RecordKey) -> Result<Option<Intent>, Failure> {
         let partition = self.partition;
-        let Some(view) = self.lease_view().filter(|_| partition.homes.cluster_config().version.has_presumed_grants())
-        else {
+        let Some(view) = self.lease_view() else {
             return Ok(None);
         };
         let own = partition.read(partition.group.record(key))?;
@@ -90,10 +89,6 @@ impl LeaderCall<'_> {
         let Some(view) = self.lease_view().filter(|_| is_free && named.epoch < self.scope.epoch()) else {
             return Ok(named);
         };
-        let version = self.partition.homes.cluster_config().version;
-        if !version.has_presumed_grants() {
-            return Err(InvalidInput::NeedsUpgrade { version, lacks: "verdicts on keys in doubt" }.into());
-        }
         let global = view.replica.group().state();
         let gathered = GatheredVotes { votes: &self.earlier_votes, homes: &global.global_homes };
         let found = gathered.grant_in_doubt(self.partition.merged_record(key)?.as_ref(), global.expiry_time());

@@ -99,7 +99,7 @@ impl KeyService {
         if is_closed && !call.is_seal() {
             return Ok(partition.refuse_while_closed(fixed_home));
         }
-        // Middleware before 0.4.0 fails open on an overload, and would execute a completed key again.
+        // A caller that fails open may take a refusal for an outage, and would execute a completed key again.
         if self.admission.saturation.is_reached() && !terms.policy.fails_open {
             // The processors may be busy with replays, so every call counts as demand.
             self.admission.demand.count(&call.key.tenant, false);
@@ -317,7 +317,7 @@ impl<'a> ReserveRun<'a> {
     /// Asks the regions for their votes.
     async fn ask(&mut self, served: &mut LeaderCall<'_>) -> Result<Found, Failure> {
         self.confirmed = None;
-        let intent = self.service.config.cluster_config().version.has_presumed_grants().then(|| Intent {
+        let intent = Some(Intent {
             fingerprint: Fingerprint { owner: self.stored_owner(), ..self.call.fingerprint.clone() },
             endpoint: self.call.endpoint.clone(),
             terms: self.terms.policy.terms,

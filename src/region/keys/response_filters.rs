@@ -52,9 +52,6 @@ impl KeyService {
             // The recovery may have ended since the first read.
             config = self.config.cluster_config();
         }
-        if !config.version.has_response_filters() {
-            return Ok(envelope.to_stored());
-        }
         // The filter of the grant, so that a Complete that is sent again after a change is no second response.
         let load = || {
             if granted_revision == 0 {

@@ -152,7 +152,7 @@ impl Region {
             }
         }
         if partition.id() == PartitionId(0) {
-            self.set_initial_version(partition).await?;
+            self.set_version(partition).await?;
             if self.config.client.group().state().cluster_keys.is_empty() {
                 self.create_first_keys(partition).await?;
             }

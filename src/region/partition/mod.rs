@@ -189,12 +189,11 @@ impl Partition {
         self.group.propose(operation).await.map_err(from_propose_error)
     }
 
-    /// The operation that lets log time follow this node's clock. Fails while the version of the cluster is not known.
+    /// The operation that lets log time follow this node's clock. Fails while this node applies its log.
     pub(crate) fn accept_clock(&self, signature: Option<Signature>) -> Result<LogOperation, Failure> {
         if !self.homes.is_recovered() {
             return Err(Cause::other("this node is still applying its log: retry", LONGEST_RETRY).definite());
         }
-        let delays_expiry = self.homes.cluster_config().version.has_clock_jumps();
-        Ok(LogOperation::AcceptClock { up_to_unix_ms: clock::wall_unix_ms(), delays_expiry, signature })
+        Ok(LogOperation::AcceptClock { up_to_unix_ms: clock::wall_unix_ms(), delays_expiry: true, signature })
     }
 }

@@ -132,8 +132,7 @@ impl Partition {
 
     /// Erases the displaced envelopes of a key whose merged record has expired: a sweep removes only the named ones.
     pub(crate) async fn erase_displaced(&self, key: &RecordKey, until: Monotonic) -> Result<(), Failure> {
-        let can_rewrite = self.homes.cluster_config().version.has_data_protection();
-        let Some(view) = self.global_view.as_ref().filter(|_| can_rewrite) else { return Ok(()) };
+        let Some(view) = &self.global_view else { return Ok(()) };
         if self.read(view.replica.record(key))?.is_some() {
             return Ok(());
         }

@@ -64,7 +64,6 @@ impl Writer {
         let settings = StoreSettings { block_cache_bytes: 16 << 20, write_buffer_bytes };
         let partitions = PartitionCount::new(1).unwrap();
         let (store, _) = Store::open(directory.path(), &settings, partitions, identity).unwrap();
-        store.adopt_version(crate::rules::cluster_config::version::ClusterVersion::NEWEST).unwrap();
         let (group, noise) = (store.group(GroupId(0)), Noise(0x9e37_79b9_7f4a_7c15));
         Self { group, noise, case, body_bytes, written: 0, _directory: directory, _store: store }
     }

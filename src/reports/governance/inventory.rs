@@ -208,8 +208,8 @@ fn notes(evidence: &Evidence, entries: &[Entry<'_>], has_other_endpoints: bool) 
 
     notes.push(match traffic.days_with_reports {
         0 => format!(
-            "No gateway or middleware has reported {period}. They report once a minute, if they and the cluster are \
-             newer than 0.1.0. To list endpoints without them, use --openapi FILE or --access-log FILE."
+            "No gateway or middleware has reported {period}. They report once a minute. To list endpoints without \
+             them, use --openapi FILE or --access-log FILE."
         ),
         days => format!("Requests are those reported {period}. Reports arrived on {days} of these days."),
     });

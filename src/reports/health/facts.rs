@@ -66,8 +66,6 @@ pub(crate) enum Contact {
     Silent,
     /// It replied before its groups had started.
     Starting,
-    /// It replied, but its program is too old to report its state.
-    Unreported,
     /// It reported its state.
     Reported(Arc<Vitals>),
 }
@@ -202,7 +200,7 @@ impl Nodes {
 
     /// Whether a node may run, and has not said what it leads.
     pub(super) fn is_unknown(&self, node_id: u64) -> bool {
-        matches!(self.contact(node_id), Contact::Unasked | Contact::Unreported)
+        matches!(self.contact(node_id), Contact::Unasked)
     }
 
     /// Whether calls from one node to another are known to fail.

@@ -223,8 +223,8 @@ fn of_machine(found: &mut Findings, node_id: u64, vitals: &Vitals) {
         found.add(&kinds::DISK_SLOW, summary, advice);
     }
     if vitals.handshake_storm {
-        let advice = "Open connections are served first. A client that gets no new one may fail open. Upgrade clients to \
-                      0.8.0 or later, keep one client for each process, or add processors.";
+        let advice = "Open connections are served first. A client that gets no new one may fail open. Keep one client \
+                      for each process, or add processors.";
         found.add(
             &kinds::HANDSHAKE_STORM,
             format!("Node {node_id} gets more TLS handshakes than it has time for"),

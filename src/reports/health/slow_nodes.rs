@@ -12,9 +12,6 @@ use crate::base::limits;
 impl Nodes {
     /// The voters that a majority finds slow, each with the milliseconds that it takes to acknowledge an entry.
     pub(crate) fn slow_voters(&self, voters: &BTreeSet<u64>) -> BTreeMap<u64, u64> {
-        if voters.iter().filter_map(|voter| self.vitals(*voter)).any(|vitals| !vitals.times_voters) {
-            return self.slow_disks(voters);
-        }
         let mut verdicts: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (voter, took_ms) in voters.iter().flat_map(|observer| self.slow_for(*observer, voters)) {
             verdicts.entry(voter).or_default().push(took_ms);
@@ -26,13 +23,6 @@ impl Nodes {
     /// The same for the voters of each region.
     pub(crate) fn slow_in_their_regions(&self) -> BTreeMap<u64, u64> {
         self.regions().into_iter().flat_map(|region| self.slow_voters(&self.voters_of(region))).collect()
-    }
-
-    /// The verdict of programs before 0.9.0. Such a leader would hand a group back to a voter that only the others find slow.
-    fn slow_disks(&self, voters: &BTreeSet<u64>) -> BTreeMap<u64, u64> {
-        let slow_ms = self.slow_write_ms(voters).unwrap_or(u64::MAX);
-        let writes = voters.iter().filter_map(|voter| Some((*voter, self.vitals(*voter)?.log_write_ms?)));
-        writes.filter(|(_, write_ms)| *write_ms >= slow_ms).collect()
     }
 
     /// The voters that one of them finds slow.
@@ -64,19 +54,9 @@ mod tests {
 
     /// The slow voters, given the milliseconds of each one's syncs and those that it adds to every round trip.
     fn slow<const N: usize>(syncs_ms: [u64; N], delays_ms: [u64; N]) -> Vec<u64> {
-        slow_beside_older(0, syncs_ms, delays_ms)
-    }
-
-    /// The same if the first `older` voters run an older program.
-    fn slow_beside_older<const N: usize>(older: u64, syncs_ms: [u64; N], delays_ms: [u64; N]) -> Vec<u64> {
         let node = |(node_id, (sync_ms, delay_ms))| {
             let round_trips_ms = (1..).zip(delays_ms).map(|(other, theirs)| (other, theirs + delay_ms)).collect();
-            let vitals = Vitals {
-                log_write_ms: Some(sync_ms),
-                round_trips_ms,
-                times_voters: node_id > older,
-                ..Vitals::default()
-            };
+            let vitals = Vitals { log_write_ms: Some(sync_ms), round_trips_ms, ..Vitals::default() };
             (node_id, NodeFacts { contact: Contact::Reported(Arc::new(vitals)), ..NodeFacts::default() })
         };
         let all = (1..).zip(syncs_ms.into_iter().zip(delays_ms)).map(node).collect();
@@ -89,13 +69,6 @@ mod tests {
         assert_eq!(slow([2; 3], [150, 0, 0]), [1], "it finds both others slow, and is alone with that");
         assert_eq!(slow([2, 30, 2], [0, 30, 0]), [2]);
         assert_eq!(slow([2, 2, 2, 2, 200], [150, 0, 0, 0, 0]), [1, 5]);
-    }
-
-    #[test]
-    fn all_voters_reach_the_same_verdict_during_an_upgrade() {
-        assert_eq!(slow_beside_older(1, [2, 2, 80], [0; 3]), [0; 0]);
-        assert_eq!(slow_beside_older(1, [2; 5], [0, 0, 0, 0, 150]), [0; 0]);
-        assert_eq!(slow_beside_older(1, [2, 2, 100], [0; 3]), [3]);
     }
 
     #[test]

@@ -99,7 +99,7 @@ fn each_fault_has_its_findings() {
             },
             "node_down node_down no_redundancy",
         ),
-        (|facts| node(facts, 1).contact = Contact::Unreported, ""),
+        (|facts| node(facts, 1).contact = Contact::Unasked, ""),
         (|facts| group(facts, 3).stopped = "damaged".to_owned(), "partition_stopped"),
         (|facts| group(facts, 1).clock_held = true, "clock_held"),
         (|facts| group(facts, 1).cut_off = true, "leader_cut_off new_keys_refused"),
@@ -154,7 +154,7 @@ fn each_fault_has_its_findings() {
 
 #[test]
 fn what_is_not_known_is_neither_granted_nor_refused() {
-    assert_eq!(judged(|facts| node(facts, 4).contact = Contact::Unreported).new_keys, NewKeys::Unknown);
+    assert_eq!(judged(|facts| node(facts, 4).contact = Contact::Unasked).new_keys, NewKeys::Unknown);
     assert_eq!(judged(|facts| group(facts, 2).term = 2).new_keys, NewKeys::Unknown, "the leader is new");
     assert_eq!(judged(|facts| node(facts, 5).contact = Contact::Unasked).survival, None);
 }

@@ -402,8 +402,9 @@ fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool,
     let (target, detail) = (format!("version {version}"), format!("{} -> {version}", state.version));
     let (mut next, mut writes) = (ClusterConfig { version, ..state.clone() }, vec![ConfigWrite::Version]);
     // A new cluster registers keys from the start. One that is upgraded keeps its latency and its lease until an
-    // operator decides.
-    if version.has_registration() && !is_upgrade {
+    // operator decides. The log of a cluster that was created before version 12 has to lead to the same state as then.
+    let has_new_defaults = !is_upgrade && version >= ClusterVersion(12);
+    if has_new_defaults {
         next.registration = RegistrationSwitches::enabled([]);
         writes.push(ConfigWrite::Registration);
     }
@@ -411,7 +412,7 @@ fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool,
         next.losses.origin = PositionOrigin::first(now);
         writes.push(ConfigWrite::Losses);
     }
-    if version.has_short_leases() && !is_upgrade {
+    if has_new_defaults {
         next.replication_limits.home_lease_ms = *limits::HOME_LEASE_MS.start();
         writes.push(ConfigWrite::Bounds);
     }

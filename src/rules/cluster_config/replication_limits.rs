@@ -72,8 +72,8 @@ impl ReplicationLimits {
             max_unshipped_changes: changes.max_unshipped_changes.unwrap_or(self.max_unshipped_changes),
             max_unshipped_age_ms: changes.max_unshipped_age_ms.unwrap_or(self.max_unshipped_age_ms.max(as_long)),
         };
-        let least =
-            if version.has_short_leases() { *limits::HOME_LEASE_MS.start() } else { limits::LONG_HOME_LEASE_MS };
+        // An entry from before version 12 has to be refused as it was then.
+        let least = if version.0 >= 12 { *limits::HOME_LEASE_MS.start() } else { limits::LONG_HOME_LEASE_MS };
         check_range("home_lease_ms", home_lease_ms, &(least..=*limits::HOME_LEASE_MS.end()))?;
         check_range("max_unshipped_changes", after.max_unshipped_changes, &limits::UNSHIPPED_CHANGES)?;
         check_range(
@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(outside.to_string(), format!("home_lease_ms may be {least} to {most}, and not {}", least - 1));
         assert!(longest.after(&lease(least), NEWEST).is_ok());
         let old = longest.after(&lease(least), ClusterVersion(11)).unwrap_err();
-        assert_eq!(old.to_string(), "home_lease_ms may be 9000 to 300000, and not 2000", "older nodes refuse it");
+        assert_eq!(old.to_string(), "home_lease_ms may be 9000 to 300000, and not 2000");
         let none = ReplicationLimitChanges { max_unshipped_changes: Some(0), ..ReplicationLimitChanges::default() };
         assert!(longest.after(&none, NEWEST).is_err(), "nothing could be granted");
         let hurried =

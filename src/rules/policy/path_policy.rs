@@ -71,7 +71,7 @@ impl<'a> NamedEndpoint<'a> {
         self.rule_at(path).filter(|rule| self.yields_to(rule))
     }
 
-    /// Returns the retention of a job, in milliseconds. Clients send a job as `POST /`, and users of 0.5.0 rely on the longer
+    /// Returns the retention of a job, in milliseconds. Clients send a job as `POST /`, so it gets the longer
     /// retention of that path's policy. Without it, a late retry of the job would run again without a flag.
     pub(crate) fn job_retention_ms(&self) -> u64 {
         let rule = path_name(self.name, "POST", "/").and_then(|root| self.path_policy(&root));

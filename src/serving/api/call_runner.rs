@@ -120,18 +120,10 @@ pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, recei
             reply.operated = operated;
             answer
         }
-        Err(ApiError::Failure(CallError { failure: Failure::OtherMethod(method), leader })) => {
+        Err(ApiError::Failure(CallError { failure: Failure::OtherMethod(method), .. })) => {
             let FingerprintMethod { version, selection } = method;
             reply.other_method = Some(wire::FingerprintMethod { version, selection });
-            // A node of an older version knows fingerprints of version 1 only. It treats any other method as a call
-            // without an answer.
-            if (version, fingerprint_version) == (FINGERPRINT_VERSION, FINGERPRINT_VERSION) {
-                reply.other_selection = selection;
-                None
-            } else {
-                let failed = CallError { failure: Failure::OtherMethod(method), leader };
-                Some(Answer::Failure(ApiError::Failure(failed).to_failure()))
-            }
+            None
         }
         Err(ApiError::Failure(CallError { failure: Failure::NotLeader { leader }, .. })) => {
             reply.not_leader = Some(NotLeader { leader_node_id: leader.unwrap_or_default() });

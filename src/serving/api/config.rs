@@ -258,10 +258,6 @@ pub(super) async fn move_tenant(
     let name = decode::tenant(&tenant)?;
     let part = parse_move(part.unwrap_or_default())?;
     services.router.catch_up_config(default_deadline()).await?;
-    let version = services.router.region().cluster_config().version;
-    if !version.has_tenant_moves() {
-        return Err(invalid_request(InvalidInput::NeedsUpgrade { version, lacks: "moves of tenants" }));
-    }
     propose_tenant_change(services, signature, &name, ConfigChange::MoveTenant { name: name.clone(), part }).await
 }
 

@@ -67,30 +67,9 @@ impl Credentials for CredentialService {
     }
 }
 
-/// Commits a change, if every node can read it.
 async fn commit(services: &Services, signature: Option<v1::Signature>, change: ConfigChange) -> Result<(), ApiError> {
     let signature = optional_signature(signature)?;
     services.router.catch_up_config(default_deadline()).await?;
-    services.router.region().wait_for_initial_version().await?;
-    let version = services.router.region().cluster_config().version;
-    let is_for_jwts =
-        matches!(change, ConfigChange::CreateCredential(Credential { proof: Proof::Subject(_) | Proof::Group(_), .. }));
-    if is_for_jwts && !version.has_jwt_credentials() {
-        return Err(ApiError::ChangeRefused(format!(
-            "version {version} of the cluster has no roles for JWTs: run `holdfast ctl upgrade finish` first"
-        )));
-    }
-    if !version.has_credentials() {
-        return Err(ApiError::ChangeRefused(format!(
-            "version {version} of the cluster has no credentials: run `holdfast ctl upgrade finish` first"
-        )));
-    }
-    if matches!(&change, ConfigChange::CreateCredential(new) if new.role == Role::Backup) && !version.has_backup_role()
-    {
-        return Err(ApiError::ChangeRefused(format!(
-            "version {version} of the cluster has no role backup: run `holdfast ctl upgrade finish` first"
-        )));
-    }
     commit_change(services, signature, change).await
 }
 

@@ -45,11 +45,6 @@ impl Governance for Services {
             let names = REVIEWS.map(|(name, _)| name).join(", ");
             return Err(invalid("review", format!("{review:?} is no review: use one of {names}")).into());
         }
-        self.router.catch_up_config(config::default_deadline()).await.map_err(ApiError::from)?;
-        if !self.router.region().cluster_config().version.has_reviews() {
-            let why = "no review can be signed before the cluster's upgrade is finished: see `holdfast ctl upgrade`";
-            return Err(ApiError::ChangeRefused(why.to_owned()).into());
-        }
         config::write_audit_entry(self, signature, AuditAction::SignReview, review_target(&review, !failed)).await?;
         Ok(Response::new(v1::SignReviewResponse {}))
     }

@@ -287,7 +287,7 @@ async fn checkpoint(State(app): AppState, caller: Caller, request: Request) -> K
 
 /// Claims a key whose outcome is unknown, with its checkpoint.
 ///
-/// From version 11 of the cluster on, also a lapsed one.
+/// A lapsed key can be claimed too.
 #[utoipa::path(post, path = "/v1/claim", tag = "reservations", request_body = requests::ClaimRequest,
     responses(CallResponses<ClaimAnswer>))]
 async fn claim(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ClaimAnswer> {

@@ -70,10 +70,6 @@ pub(crate) async fn erase(services: &Services, request: v1::EraseRequest) -> Res
     let router = services.router.clone();
     router.require_tenant(&keys.tenant, default_deadline()).await?;
     router.catch_up_config(default_deadline()).await?;
-    let version = router.region().cluster_config().version;
-    if !version.has_data_protection() {
-        return Err(Failure::from(InvalidInput::NeedsUpgrade { version, lacks: "erasure" }).into());
-    }
     router.catch_up().await?;
     let erase = ProtectionChange::Erase { keys: keys.clone(), at: router.region().protection().latest_time() };
     commit_change(services, signature, ConfigChange::Protection(erase)).await?;

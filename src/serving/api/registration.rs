@@ -18,10 +18,6 @@ pub(super) async fn enable(
     let tenant = (!request.tenant.is_empty()).then(|| decode::tenant(&request.tenant)).transpose()?;
     let region = services.router.region();
     services.router.catch_up_config(default_deadline()).await?;
-    let version = region.cluster_config().version;
-    if !version.has_registration() {
-        return Err(Failure::from(InvalidInput::NeedsUpgrade { version, lacks: "registration" }).into());
-    }
     commit_change(services, signature, ConfigChange::EnableRegistration { tenant }).await?;
     // The change is done, so a node that cannot catch up reports what it has.
     let _applied = services.router.catch_up_config(default_deadline()).await;

@@ -100,9 +100,6 @@ async fn reserve_with_request(
     sent: SentRequest<'_>,
     until: Monotonic,
 ) -> Result<v1::ReserveResponse, ApiError> {
-    if sent.request.partial {
-        Box::pin(require_partial_requests(router, until)).await?;
-    }
     let new = router.region().config().fingerprint_method(&call.key.tenant, &call.endpoint);
     let mut method = new;
     for _ in 0..MAX_METHODS {
@@ -153,18 +150,6 @@ async fn lacks_secret(
 fn may_be_encoded_anew(request: &v1::Request) -> bool {
     let headers: Vec<_> = request.headers.iter().map(|header| (header.name.as_str(), header.value.as_ref())).collect();
     request.partial && has_several_encodings(&Request { method: "", endpoint: "", headers: &headers, body: &[] })
-}
-
-/// Refuses a `partial` request while a node may ignore that mark: its retry there would be a mismatch.
-async fn require_partial_requests(router: &Router, until: Monotonic) -> Result<(), ApiError> {
-    let active = || router.region().cluster_config().version;
-    if !active().has_partial_requests() {
-        router.catch_up_config(until).await?;
-    }
-    match active() {
-        version if version.has_partial_requests() => Ok(()),
-        version => Err(Failure::from(InvalidInput::NeedsUpgrade { version, lacks: "partial requests" }).into()),
-    }
 }
 
 /// Serves a Reserve whose key was granted with a digest of the caller. Compares that digest with those that clients

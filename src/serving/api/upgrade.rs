@@ -29,7 +29,7 @@ pub(super) async fn finish(
 ) -> Result<v1::UpgradeResponse, ApiError> {
     let (signature, version) = (required_signature(signature)?, ClusterVersion::NEWEST);
     check_known(&services.cluster.node_versions().await, version).map_err(ApiError::ChangeRefused)?;
-    services.router.region().wait_for_initial_version().await?;
+    services.router.region().wait_for_first_version().await?;
     commit_change(services, signature, ConfigChange::SetVersion(version)).await?;
     let until = clock::monotonic().plus(RECORD_TIMEOUT);
     loop {

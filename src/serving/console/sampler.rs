@@ -63,7 +63,7 @@ pub(super) struct SampledNode {
 #[derive(Debug)]
 pub(super) enum Contact {
     Reported(Box<NodeReport>),
-    /// It runs, but has sent no report: it is starting or slow, or its program is older than the console.
+    /// It runs, but has sent no report: it is starting or slow.
     NoReport,
     /// It does not answer this node.
     Down,

@@ -60,7 +60,7 @@ impl IssuerSettings {
             .collect()
     }
 
-    /// What is probably a mistake. It stops no node, because Holdfast 0.3.0 accepts it. Blocks.
+    /// What is probably a mistake. It stops no node, because it may be intended. Blocks.
     #[must_use]
     pub(crate) fn warnings(&self) -> Vec<String> {
         let Self { name, entry, .. } = self;

@@ -38,7 +38,7 @@ pub(super) fn open(path: &Path, shared: &options::SharedOptions, groups: &[Group
     names.remove(keys::LOG_FAMILY);
     let mut families = vec![
         ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, shared.default_family()),
-        ColumnFamilyDescriptor::new(keys::LOG_FAMILY, shared.log()),
+        ColumnFamilyDescriptor::new(keys::LOG_FAMILY, shared.default_family()),
     ];
     families.extend(names.into_iter().map(|name| ColumnFamilyDescriptor::new(name, shared.state())));
     Database::open_cf_descriptors(&shared.database(), path, families).map_err(|error| super::open_error(path, &error))

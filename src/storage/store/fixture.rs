@@ -8,17 +8,12 @@ use super::{GroupBatch, GroupStore, Store, StoreSettings};
 use crate::base::ids::{GroupId, PartitionCount};
 use crate::base::time::LogTime;
 use crate::reports::capacity::key_footprint::KeyFootprint;
-use crate::rules::cluster_config::version::ClusterVersion;
-use crate::storage::codec::pb;
+use crate::storage::codec::{self, keys, pb};
 
-pub(super) const BY_NAME: ClusterVersion = ClusterVersion(13);
-pub(super) const BY_EXPIRY: ClusterVersion = ClusterVersion::RECORDS_BY_EXPIRY;
-
-pub(super) fn open(path: &Path, version: ClusterVersion) -> (Store, GroupStore) {
+pub(super) fn open(path: &Path) -> (Store, GroupStore) {
     let settings = StoreSettings { block_cache_bytes: 8 << 20, write_buffer_bytes: 24 << 20 };
     let identity = pb::Identity { regions: vec!["eu".to_owned(), "us".to_owned()], ..pb::Identity::default() };
     let (store, _) = Store::open(path, &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
-    store.adopt_version(version).unwrap();
     let group = store.group(GroupId(0));
     (store, group)
 }
@@ -47,4 +42,19 @@ pub(super) fn order(number: u64, envelope_bytes: usize) -> KeyFootprint {
 pub(super) fn add(batch: &mut GroupBatch, life: &KeyFootprint) {
     batch.put_new_envelope(&life.key, &life.digest, &life.envelope);
     batch.put_record(&life.key, None, &life.completed);
+}
+
+/// Adds a key in the rows of a cluster before version 14.
+pub(super) fn add_by_name(batch: &mut GroupBatch, life: &KeyFootprint) {
+    let mut record = Vec::new();
+    codec::record::encode_to(&life.completed, &mut record);
+    batch.put(keys::record(&life.key), record);
+    batch.put(keys::envelope(&life.key, &life.digest), &life.envelope);
+    batch.put(keys::expiry(life.completed.expires_at().unwrap(), &life.key), "");
+}
+
+/// Lets a group write large values to blob files, as before version 14, or stops that.
+pub(super) fn write_blobs(group: &GroupStore, is_on: bool) {
+    let options = [("enable_blob_files", &*is_on.to_string()), ("min_blob_size", "4096")];
+    group.inner.db.set_options_cf(&group.family().unwrap(), &options).unwrap();
 }

@@ -18,17 +18,9 @@ pub(super) const DATABASE: &str = "db";
 const FILE: &str = "identity";
 /// The file that permits a node to create its cluster. It names the boot of the machine in which it was written.
 const PERMISSION: &str = "create-cluster";
-/// Format of the file once a single-region cluster can be expanded. The content is that of the first format, but an
-/// older version would not replicate changes to other regions, so it must not open the directory.
-const FORMAT_EXPANDABLE: u8 = 2;
-/// Format of the file after a restore. An older version would grant keys whose grants the restored region lacks,
-/// without the flag.
-const FORMAT_RESTORED: u8 = 3;
-/// Format of the file once the cluster's active version was raised. A program from before that would decide entries by
-/// other rules.
-const FORMAT_UPGRADED: u8 = 4;
-/// Format of the file once the log is in segments. A program that does not know them would find an empty log.
-const FORMAT_LOG_SEGMENTS: u8 = 5;
+/// The format byte of the file. The content is that of the first format, and so is that of those in between: each only kept
+/// the programs before it from opening the directory.
+const FORMAT: u8 = 5;
 
 /// The content of the file, read before the database is opened.
 pub(super) struct IdentityFile(pb::Identity);
@@ -37,10 +29,6 @@ impl IdentityFile {
     /// Whether the directory was created completely.
     pub(super) fn is_complete(&self) -> bool {
         self.0.made
-    }
-
-    pub(super) fn version(&self) -> ClusterVersion {
-        ClusterVersion(self.0.version)
     }
 }
 
@@ -53,9 +41,8 @@ fn disk_error(path: &Path, error: &io::Error) -> StoreError {
 /// # Errors
 /// If the disk fails, or the file is damaged.
 pub fn read_identity(path: &Path) -> Result<Option<pb::Identity>, StoreError> {
-    const OTHERS: [u8; 4] = [FORMAT_EXPANDABLE, FORMAT_RESTORED, FORMAT_UPGRADED, FORMAT_LOG_SEGMENTS];
     let Some(mut body) = checked_file::read(path, FILE)? else { return Ok(None) };
-    if let Some(format) = body.first_mut().filter(|format| OTHERS.contains(format)) {
+    if let Some(format) = body.first_mut().filter(|format| (codec::FORMAT..=FORMAT).contains(format)) {
         *format = codec::FORMAT;
     }
     Ok(Some(codec::decode_message("the identity file", body)?))
@@ -114,7 +101,7 @@ pub(super) fn copy_for_restore(path: &Path, copy: &Path) -> Result<(), StoreErro
     write(copy, &pb::Identity { restored: true, restoring: true, ..read_identity(path)?.ok_or_else(missing)? })
 }
 
-fn update(path: &Path, change: impl FnOnce(pb::Identity) -> pb::Identity) -> Result<(), StoreError> {
+pub(super) fn update(path: &Path, change: impl FnOnce(pb::Identity) -> pb::Identity) -> Result<(), StoreError> {
     // Two concurrent writers of the same temporary file could install half of one. A stopping node may still be writing
     // it.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -219,7 +206,8 @@ fn restrict_access(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Compares the database's identity with the file's. A new database gets the identity of the file.
+/// Compares the database's identity with the file's. A new database gets the identity of the file. A directory
+/// from before the last release gets the newest version.
 pub(super) fn check_database(path: &Path, db: &Database, claim: IdentityFile) -> Result<pb::Identity, StoreError> {
     // Read again: until this process locked the database, another one could change the file, and the format of the log.
     let mut identity = read_identity(path)?.unwrap_or(claim.0);
@@ -245,7 +233,12 @@ pub(super) fn check_database(path: &Path, db: &Database, claim: IdentityFile) ->
             db.put_opt(keys::IDENTITY, codec::encode_message(&identity), &options)?;
         }
     }
-    if !identity.made {
+    // Recorded before anything is written that an older program would misread.
+    let is_old = identity.version < ClusterVersion::LAST_RELEASE.0;
+    if is_old {
+        identity.version = ClusterVersion::NEWEST.0;
+    }
+    if is_old || !identity.made {
         identity.made = true;
         write(path, &identity)?;
     }
@@ -256,13 +249,7 @@ pub(super) fn check_database(path: &Path, db: &Database, claim: IdentityFile) ->
 fn write(path: &Path, identity: &pb::Identity) -> Result<(), StoreError> {
     let mut body = codec::encode_message(identity);
     if let Some(format) = body.first_mut() {
-        *format = match identity.regions.as_slice() {
-            _ if identity.log_segments => FORMAT_LOG_SEGMENTS,
-            _ if identity.version > 0 => FORMAT_UPGRADED,
-            _ if identity.restored => FORMAT_RESTORED,
-            [_] => FORMAT_EXPANDABLE,
-            _ => *format,
-        };
+        *format = FORMAT;
     }
     checked_file::write(path, FILE, &body)
 }
@@ -340,35 +327,13 @@ mod tests {
     }
 
     #[test]
-    fn versions_without_expansion_refuse_an_expandable_directory() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        read_or_create(dir.path(), identity("d")).expect("the directory is created");
-        let format = || std::fs::read(dir.path().join(FILE)).expect("the file exists").first().copied();
-        assert_eq!(format(), Some(1));
-        set_regions(dir.path(), vec!["eu".to_owned()]).expect("the file is written");
-        assert_eq!(format(), Some(2));
-        assert_eq!(file(dir.path()).regions, ["eu"]);
-    }
-
-    #[test]
-    fn versions_without_restore_refuse_a_restored_directory() {
+    fn a_restore_is_in_the_file_until_it_is_finished() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         read_or_create(dir.path(), identity("d")).expect("the directory is created");
         begin_restore(dir.path(), "f".to_owned()).expect("the file is written");
-        assert_eq!(std::fs::read(dir.path().join(FILE)).expect("the file exists").first(), Some(&3));
         assert_eq!(file(dir.path()), pb::Identity { restored: true, restoring: true, ..identity("f") });
         finish_restore(dir.path()).expect("the file is written");
         assert_eq!(file(dir.path()), pb::Identity { restored: true, ..identity("f") });
-    }
-
-    #[test]
-    fn programs_from_before_an_upgrade_refuse_the_directory() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        read_or_create(dir.path(), identity("d")).expect("the directory is created");
-        set_version(dir.path(), ClusterVersion::NEWEST).expect("the file is written");
-        begin_restore(dir.path(), "f".to_owned()).expect("the file is written");
-        assert_eq!(std::fs::read(dir.path().join(FILE)).expect("the file exists").first(), Some(&4));
-        assert_eq!((file(dir.path()).version, file(dir.path()).restored), (ClusterVersion::NEWEST.0, true));
     }
 
     #[test]

@@ -57,7 +57,6 @@ impl Store {
     pub(crate) fn copy_live(&self) -> Result<Option<LiveCopy>, StoreError> {
         let Some((directory, permit)) = self.inner.snapshots.try_copy_dir() else { return Ok(None) };
         let copy = LiveCopy { directory, _permit: permit };
-        let _format = self.inner.log.hold_format();
         self.inner.require_free_space(0)?;
         // RocksDB flushes too. What is flushed before makes the time short in which there must be no purge.
         let mut flushed = Vec::new();
@@ -66,7 +65,6 @@ impl Store {
             flushed.push((*group, self.group(*group).stored_state()?.and_then(|state| state.applied)));
             self.group(*group).flush()?;
         }
-        self.log().flush()?;
         for _ in 0..limits::MAX_COPY_ATTEMPTS {
             remove_dir(&copy.directory)?;
             fs::create_dir(&copy.directory).map_err(|error| disk_error(&copy.directory, &error))?;
@@ -132,16 +130,8 @@ mod tests {
 
     #[test]
     fn a_copy_under_load_has_state_and_log_without_a_gap() {
-        copy_under_load(true);
-        copy_under_load(false);
-    }
-
-    fn copy_under_load(has_segments: bool) {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir.path().join("node"));
-        if has_segments {
-            store.migrate_log().unwrap();
-        }
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -163,7 +153,6 @@ mod tests {
                 assert!(indexes.first().is_none_or(|first| *first <= applied + 1), "{applied}, {indexes:?}");
                 let purged = copied.log().purged_id(GROUP).unwrap().map_or(0, |id| id.index);
                 assert!(purged <= applied && applied <= *indexes.last().unwrap_or(&purged), "{purged}, {applied}");
-                assert_eq!(copied.log().has_segments(), has_segments);
                 assert!(indexes.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{indexes:?}");
             }
             is_over.store(true, Ordering::Relaxed);

@@ -53,13 +53,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::{DBWithThreadMode, ErrorKind, MultiThreaded};
 
 use crate::base::ids::{GroupId, PartitionCount};
 use crate::base::limits;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::codec::{CodecError, keys, pb};
 
 pub(crate) use backlog::DiskBacklog;
@@ -168,8 +166,6 @@ struct Inner {
     snapshots: SnapshotDirs,
     /// Whether the previous shutdown left nothing to recover.
     was_clean: bool,
-    /// Whether ended records are written by their expiry. Both layouts are always read.
-    writes_by_expiry: AtomicBool,
     /// Bytes at which a group seals its table of recent rows.
     recent_bytes: usize,
     spare_table: recent_rows::SpareTable,
@@ -184,7 +180,8 @@ struct Inner {
 }
 
 impl Store {
-    /// Opens a data directory, or creates one with the identity `expected`. Returns the identity of the directory.
+    /// Opens a data directory, or creates one with the identity `expected`. Returns the identity of the directory. A
+    /// directory from before the last release is converted, and no older program opens it afterwards.
     ///
     /// # Errors
     /// When the directory is in use, damaged or of another cluster, or the disk fails.
@@ -225,15 +222,12 @@ impl Store {
         let global = partitions.all().map(GroupId::global).filter(|_| spans_regions);
         let groups: Vec<GroupId> = partitions.all().map(GroupId::regional).chain(global).collect();
         let options = options::SharedOptions::new(settings, resources, groups.len());
-        let writes_by_expiry = claim.version() >= ClusterVersion::RECORDS_BY_EXPIRY;
-        // A new directory learns its version later, and would write blob files until its first scrub.
-        options.writes_blobs.store(!writes_by_expiry && !is_new, Ordering::SeqCst);
         let db = Arc::new(column_families::open(&directory, &options, &groups)?);
         // Safe here: this process has the database open, so no other one can write the record again.
         clean_shutdown::delete(path)?;
         let was_clean = manifest.is_some() && db.get(keys::CLEAN_SHUTDOWN)? == manifest;
         let identity = identity::check_database(path, &db, claim)?;
-        let log = LogStore::open(path, &identity, Arc::clone(&db), &options, groups.len())?;
+        let log = LogStore::open(path, &identity, Arc::clone(&db), &options, &groups)?;
         let generations = column_families::resolve_generations(&db, &log, &directory, &options, &groups, is_new)?;
         snapshot_install::complete_purges(&db, &log, &groups)?;
         let snapshots = SnapshotDirs::open(path, &groups)?;
@@ -251,7 +245,6 @@ impl Store {
             path: path.to_owned(),
             snapshots,
             was_clean,
-            writes_by_expiry: writes_by_expiry.into(),
             recent_bytes,
             spare_table: recent_rows::SpareTable::default(),
             max_backlog_bytes: resources.max_backlog_bytes(settings),
@@ -266,15 +259,6 @@ impl Store {
         store.read_free_bytes();
         store.read_contents();
         Ok((store, identity))
-    }
-
-    /// Records the cluster's active version, and from then on writes the rows of that version. A group goes on writing
-    /// blob files until its next scrub or start.
-    ///
-    /// # Errors
-    /// When the disk fails. The call can be repeated.
-    pub(crate) fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
-        self.inner.adopt_version(version)
     }
 
     /// The logs of all groups.
@@ -311,7 +295,7 @@ impl Store {
             let manifest = wal_check::current_manifest(&self.inner.path.join(identity::DATABASE))?;
             self.inner.db.put(keys::CLEAN_SHUTDOWN, manifest.unwrap_or_default())?;
         }
-        self.inner.log.close()?;
+        self.inner.log.close();
         self.inner.db.flush_wal(true)?;
         // A scrub ends now, and must not change a file after its length is recorded.
         self.scrubs.close(|| self.inner.db.cancel_all_background_work(true));
@@ -324,20 +308,6 @@ impl Store {
 }
 
 impl Inner {
-    fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
-        // First, so that no older program opens a directory with rows that it cannot read.
-        set_version(&self.path, version)?;
-        if version >= ClusterVersion::RECORDS_BY_EXPIRY {
-            self.writes_by_expiry.store(true, Ordering::SeqCst);
-            self.options.writes_blobs.store(false, Ordering::SeqCst);
-        }
-        Ok(())
-    }
-
-    fn writes_by_expiry(&self) -> bool {
-        self.writes_by_expiry.load(Ordering::SeqCst)
-    }
-
     fn free_bytes(&self) -> Result<u64, StoreError> {
         free_bytes(&self.path)
     }

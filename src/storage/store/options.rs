@@ -1,7 +1,5 @@
 //! RocksDB's options, with reasons.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options, WriteBufferManager,
 };
@@ -81,8 +79,6 @@ pub(super) struct SharedOptions {
     buffer_bytes: usize,
     /// Size of the filter of a write buffer, as a share of the largest size of the buffer.
     filter_ratio: f64,
-    /// Whether large values go to blob files, which pays only while responses are stored in the order of their keys.
-    pub(super) writes_blobs: AtomicBool,
 }
 
 impl SharedOptions {
@@ -92,14 +88,7 @@ impl SharedOptions {
         // About ten bits for a row. The filter of an empty buffer counts against the budget too, and buffers of many groups
         // stay small, so all filters together get at most 2 % of it.
         let filter_ratio = f64::min(0.005, 0.08 / groups as f64);
-        Self {
-            resources,
-            blocks,
-            buffers,
-            buffer_bytes: settings.write_buffer_bytes,
-            filter_ratio,
-            writes_blobs: AtomicBool::new(false),
-        }
+        Self { resources, blocks, buffers, buffer_bytes: settings.write_buffer_bytes, filter_ratio }
     }
 
     /// Options of the database. An incomplete record at the end of the write-ahead log was never acknowledged and is
@@ -147,21 +136,9 @@ impl SharedOptions {
         options
     }
 
-    /// The default family, which has the identity.
+    /// The default family, which has the identity. Also that of an old log, which is only read.
     pub(super) fn default_family(&self) -> Options {
         self.family(Options::default(), 1024 * 1024)
-    }
-
-    /// The log: written once, rarely read, deleted from the front.
-    pub(super) fn log(&self) -> Options {
-        let mut options =
-            self.family(Options::default(), (self.buffer_bytes / limits::LOG_BUFFER_DIVISOR).max(4 * 1024 * 1024));
-        options.set_compression_type(DBCompressionType::None);
-        // A compaction would only copy what the next purge deletes, so there are few.
-        options.set_level_zero_file_num_compaction_trigger(limits::LOG_TABLES);
-        options.set_level_zero_slowdown_writes_trigger(48);
-        options.set_level_zero_stop_writes_trigger(64);
-        options
     }
 
     /// A group's state.
@@ -177,11 +154,9 @@ impl SharedOptions {
         // Most reads are for new keys. Without a filter, each of them searches the write buffers.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(self.filter_ratio);
-        options.set_enable_blob_files(self.writes_blobs.load(Ordering::SeqCst));
+        // Blob files are only read: they have the large responses from before cluster version 14, until a scrub moves those.
         // Without a cache, every replay of such a response would wait for a turn at the disk, and read it twice.
         options.set_blob_cache(&self.blocks);
-        options.set_min_blob_size(limits::BLOB_BYTES);
-        options.set_blob_compression_type(DBCompressionType::Lz4);
         options.set_enable_blob_gc(true);
         options.set_blob_gc_age_cutoff(BLOB_GC_AGE_CUTOFF);
         options.set_blob_gc_force_threshold(0.5);

@@ -2,7 +2,7 @@
 //!
 //! | layout | under the key's name | in the expiry index |
 //! |---|---|---|
-//! | by name: a record without an expiry, and every record before cluster version 14 | record and envelopes | an empty row |
+//! | by name: a record without an expiry, or one from before cluster version 14 | record and envelopes | an empty row, if it expires |
 //! | by expiry | a pointer; envelopes other than the answer | the record, with its answer attached |
 //!
 //! Rows that are ordered by expiry are written at one end and removed at the other, so compaction hardly touches them.
@@ -116,14 +116,10 @@ impl GroupStore {
         if keys.is_empty() {
             return Ok(());
         }
-        let is_by_expiry = self.inner.writes_by_expiry();
-        let mut writer = RecordWriter { store: self, batch, values: &bytes, is_by_expiry, marks: BTreeSet::new() };
+        let mut writer = RecordWriter { store: self, batch, values: &bytes, marks: BTreeSet::new() };
         keys.iter().try_for_each(|(key, changes)| writer.write(key, changes))?;
         for mark in writer.marks {
             self.raise_scrub_mark(&mark, batch)?;
-        }
-        if is_by_expiry {
-            batch.write(|bytes| bytes.extend_from_slice(by_expiry::IN_USE), |_| ());
         }
         Ok(())
     }
@@ -134,7 +130,6 @@ struct RecordWriter<'a> {
     store: &'a GroupStore,
     batch: &'a mut GroupBatch,
     values: &'a [u8],
-    is_by_expiry: bool,
     /// The scrub marks of the rows that were replaced or removed.
     marks: BTreeSet<Vec<u8>>,
 }
@@ -157,8 +152,7 @@ impl<'a> RecordWriter<'a> {
             (None, Some(kept)) => (Some(kept.record), stored_at, attached.map(|attached| attached.digest)),
             (None, None) => (None, None, None),
         };
-        let ended_at = expires_at.filter(|_| self.is_by_expiry);
-        if stored.is_some() && ended_at != stored_at {
+        if stored.is_some() && expires_at != stored_at {
             self.store.note_departure(key, record.is_none());
         }
         let written: Vec<_> =
@@ -167,19 +161,16 @@ impl<'a> RecordWriter<'a> {
         for (digest, envelope, is_new) in
             written.into_iter().chain(carried.iter().map(|(digest, bytes)| (*digest, &bytes[..], true)))
         {
-            let is_answer = ended_at.is_some() && answer == Some(digest);
+            let is_answer = expires_at.is_some() && answer == Some(digest);
             if is_answer && (is_new || !self.store.has_row(&keys::envelope(key, &digest))?) {
                 to_attach = Some((digest, envelope));
             } else {
                 self.put(key, RecordRow::Envelope(&digest), envelope);
             }
         }
-        match (record, ended_at) {
+        match (record, expires_at) {
             (Some(record), Some(at)) => self.put_ended(key, at, record, to_attach),
-            (Some(record), None) => {
-                self.put_named(key, record);
-                expires_at.into_iter().for_each(|at| self.put(key, RecordRow::Expiry(at), &[]));
-            }
+            (Some(record), None) => self.put_named(key, record),
             (None, _) if changes.keeps_record() => {}
             (None, _) => self.batch.delete(self.store.name_row(key)),
         }
@@ -206,9 +197,7 @@ impl<'a> RecordWriter<'a> {
             },
         };
         self.batch.delete_part(key, RecordRow::Expiry(at));
-        if self.is_by_expiry {
-            self.marks.insert(by_expiry::scrub_mark(at));
-        }
+        self.marks.insert(by_expiry::scrub_mark(at));
         Ok((Some(at), row))
     }
 

@@ -153,7 +153,7 @@ impl Store {
         self.inner.log.scrub()?;
         for (id, writes) in due {
             let group = self.group(id);
-            let marks = point.marks.get(&id).filter(|_| self.inner.writes_by_expiry());
+            let marks = point.marks.get(&id);
             group.rewrite(marks, limits::SCRUB_STEP_BYTES, |took| self.scrubs.pause(took, point.paced_until))?;
             // RocksDB skips steps without a word once it closes, and other compactions may have replaced their tables.
             if self.scrubs.is_closed() {
@@ -173,7 +173,7 @@ impl Store {
         Ok(self.inner.db.get(keys::SCRUB)?.map(|bytes| codec::decode_message("a scrub", bytes)).transpose()?)
     }
 
-    /// Records a scrub. The flush also ends RocksDB's write-ahead log, which has the entries of cluster version 10.
+    /// Records a scrub. The flush also ends RocksDB's write-ahead log, which may have the entries of a converted log.
     ///
     /// # Errors
     /// If the disk fails, or the store is closed.
@@ -268,12 +268,8 @@ impl GroupStore {
         Ok(ends)
     }
 
-    /// Also ends the group's blob files after an upgrade. That is not done for all groups when the version is adopted:
-    /// each change of options writes and verifies those of all groups, so the time grows with the square of their number.
     fn set_blob_cutoff(&self, share: f64) -> Result<(), StoreError> {
-        let share = share.to_string();
-        let writes_blobs = self.inner.options.writes_blobs.load(Ordering::SeqCst).to_string();
-        let options = [("blob_garbage_collection_age_cutoff", &*share), ("enable_blob_files", &*writes_blobs)];
+        let options = [("blob_garbage_collection_age_cutoff", &*share.to_string())];
         Ok(self.inner.db.set_options_cf(&self.family()?, &options)?)
     }
 

@@ -1,8 +1,7 @@
 //! The directories of snapshots in transfer: `snapshots/out` has exports and the copy for a backup, which are deleted at
 //! the next start, and `snapshots/in` has received parts, from which a later process continues.
 //!
-//! The archives of the log are in `snapshots/out` too, and stay at a start. A program before 0.5.0 would never scrub
-//! them, and deletes them there.
+//! The archives of the log are in `snapshots/out` too, and stay at a start.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};

@@ -24,7 +24,6 @@ use super::{Database, GroupStore, LogBatch, LogStore, StoreError};
 use crate::base::clock;
 use crate::base::ids::GroupId;
 use crate::base::limits;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::codec::{self, keys, pb};
 
 /// A position in a snapshot.
@@ -261,11 +260,10 @@ struct Install {
 type Step = fn(&mut Install) -> Result<(), StoreError>;
 
 /// The steps of an install, in order. The process may end after any of them, or during one.
-const STEPS: [(&str, Step); 8] = [
+const STEPS: [(&str, Step); 7] = [
     ("create the next family", Install::create),
     ("ingest", Install::ingest),
     ("verify the state", Install::verify_state),
-    ("record the version", Install::record_version),
     ("commit", Install::commit),
     ("switch", Install::switch),
     ("drop the previous family", Install::drop_previous),
@@ -309,16 +307,6 @@ impl Install {
         }
     }
 
-    /// The sender may have learnt of an upgrade before this node.
-    fn record_version(&mut self) -> Result<(), StoreError> {
-        let inner = &self.group.inner;
-        let mark = inner.db.get_cf(&family(&inner.db, &self.next_family)?, keys::by_expiry::IN_USE)?;
-        if mark.is_some() && !inner.writes_by_expiry() {
-            inner.adopt_version(ClusterVersion::RECORDS_BY_EXPIRY)?;
-        }
-        Ok(())
-    }
-
     fn pointer_row(&self) -> WriteBatch {
         let mut rows = WriteBatch::default();
         let pointer = pb::Generation { number: self.generation, snapshot: Some(self.last) };
@@ -327,7 +315,7 @@ impl Install {
     }
 
     fn commit(&mut self) -> Result<(), StoreError> {
-        self.group.inner.log.write_after(self.pointer_row(), &purge_through(self.group.id(), self.last))
+        self.group.inner.log.write_after(self.pointer_row(), purge_through(self.group.id(), self.last))
     }
 
     fn switch(&mut self) -> Result<(), StoreError> {

@@ -37,11 +37,9 @@ async fn status(address: SocketAddr, token: &str) -> anyhow::Result<u16> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revocation_reaches_other_nodes_and_outlasts_their_crash() -> anyhow::Result<()> {
-    cluster::with_cluster(ClusterConfig::default().flag("--initial-version", 10), async |cluster| {
+    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
         let first = cluster.addresses(1)?.api.to_string();
         let create = |name| ctl(&first, &format!("token create {name} --role service --tenant acme"));
-        ensure!(create("early").is_err_and(|error| error.to_string().contains("upgrade finish")));
-        ctl(&first, "upgrade finish --reason tokens")?;
         // The restart flushes this token to the disk of node 3. Its revocation will be in the log only.
         let old = create("old")?;
         cluster.until_caught_up().await?;

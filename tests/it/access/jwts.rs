@@ -213,14 +213,3 @@ async fn an_expired_jwt_loses_its_session_and_still_completes_its_grant() -> any
     ensure!(code(&mut session(node.address(), &token).await?, complete).await? == "ok");
     node.stop().await
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn version_11_has_no_roles_for_jwts() -> anyhow::Result<()> {
-    let place = TestFolder::new()?;
-    let command = NodeCommand::new(place.data()).server().flag("--partitions", 1).flag("--initial-version", 11);
-    let node = command.run().await?;
-    ensure!(
-        ctl(&node.address().to_string(), BIND_SHOP).is_err_and(|error| error.to_string().contains("upgrade finish"))
-    );
-    node.stop().await
-}

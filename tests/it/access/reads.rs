@@ -105,28 +105,13 @@ async fn bulk_reads_share_audit_entries() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_is_recorded_in_every_version_of_the_cluster() -> anyhow::Result<()> {
-    for version in [10, 11] {
-        let place = TestFolder::new()?;
-        let command = place.start().server().flag("--partitions", 1).flag("--auth", "require");
-        let node = command.flag("--initial-version", version).run().await?;
-        let back_up = format!("backup --to {}", place.root().join("backups").display());
-        admin(place.data(), &back_up)?;
-        if version == 10 {
-            node.until_logged(&["without an audit entry", "Backup"]).await?;
-            ensure!(admin(place.data(), "audit")?.is_empty());
-        } else {
-            ensure!(audited(place.data(), "show-response")? == ["admin.sock: all data of node 1"]);
-        }
-        let create = || admin(place.data(), "token create hourly --role backup");
-        ensure!(create().is_err_and(|error| error.to_string().contains("upgrade finish")));
-
-        admin(place.data(), "upgrade finish --reason roles")?;
-        let file = place.root().join("backup.token");
-        std::fs::write(&file, create()?)?;
-        ctl(&node.address().to_string(), &format!("--token-file {} {back_up}", file.display()))?;
-        ensure!(audited(place.data(), "backup")? == ["hourly: all data of node 1"]);
-        node.stop().await?;
-    }
-    Ok(())
+async fn a_backup_is_recorded() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = place.start().server().flag("--partitions", 1).flag("--auth", "require").run().await?;
+    let file = place.root().join("backup.token");
+    std::fs::write(&file, admin(place.data(), "token create hourly --role backup")?)?;
+    let back_up = format!("--token-file {} backup --to {}", file.display(), place.root().join("backups").display());
+    ctl(&node.address().to_string(), &back_up)?;
+    ensure!(audited(place.data(), "backup")? == ["hourly: all data of node 1"]);
+    node.stop().await
 }

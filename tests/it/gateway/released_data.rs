@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast_client::client::Client;
 use holdfast_client::layer::{IdempotencyLayer, LayerBody, Verdict};
 use http_body_util::{BodyExt as _, Full};
@@ -19,11 +20,12 @@ use tower::{Layer as _, ServiceExt as _};
 
 use super::process::Gateway;
 use super::upstream::{Behaviour, Upstream, answer};
-use crate::harness::{self, TestFolder};
+use crate::harness::TestFolder;
 use crate::http::{self, DEADLINE};
 use crate::markers::{files_with, root_key, until_done};
 use crate::personal_data::{ctl, server};
 use crate::released_clusters::{archive_of, unpack};
+use crate::restore::{accept_loss, restore};
 
 const TENANT: &str = "shop";
 const ENDPOINT: &str = "POST /v1/accounts/{account}/charges";
@@ -36,70 +38,36 @@ const REQUESTS: [(&str, &str, &str, &str); 4] = [
     ("exact", "/v1/accounts/acme/charges", "application/json", r#"{"cents":8,"account":1234567890123456789}"#),
 ];
 
+const RELEASES: [&str; 9] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_1_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.1.0", false).await
+async fn keys_of_every_release_are_replayed() -> anyhow::Result<()> {
+    for release in RELEASES {
+        let place = unpack(&archive_of(release))?;
+        let mut node = place.start().run().await?;
+        let version = if release < "0.8.0" { ClusterVersion::NEWEST } else { ClusterVersion::LAST_RELEASE };
+        ensure!(ctl(&node, "upgrade", 0)?.contains(&format!("active version: {version}")), "{release}");
+        ensure!(send_requests(&place, node.address(), true).await.context(release)? == 0, "{release} runs again");
+        ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
+        node.kill()?;
+        let node = place.start().run().await?;
+        ensure!(send_requests(&place, node.address(), true).await.context(release)? == 0, "{release} runs again");
+        node.stop().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_1_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
-    replay_released_keys("0.1.0", true).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_2_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.2.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_2_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
-    replay_released_keys("0.2.0", true).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_3_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.3.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_3_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
-    replay_released_keys("0.3.0", true).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_4_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.4.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_4_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
-    replay_released_keys("0.4.0", true).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_5_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.5.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_6_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.6.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_7_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.7.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_8_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.8.0", false).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_version_0_9_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys("0.9.0", false).await?;
-    replay_released_keys("0.9.0", true).await
+async fn the_data_of_every_release_is_restored() -> anyhow::Result<()> {
+    for release in RELEASES {
+        let place = unpack(&archive_of(release))?;
+        restore(place.data(), &[]).await.context(release)?;
+        let node = place.start().run().await?;
+        accept_loss(node.address()).await?;
+        ensure!(send_requests(&place, node.address(), true).await.context(release)? == 0, "{release} runs again");
+        node.stop().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,7 +95,6 @@ async fn responses_of_version_0_2_0_are_encrypted_in_the_background() -> anyhow:
     let in_plaintext = || files_with(place.data(), ["text/plain".repeat(2), "charged ".repeat(2)]);
     ensure!(!in_plaintext()?.is_empty(), "the search finds the responses");
     let node = server(&place, &root_key('a'))?.run().await?;
-    ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
     until_done(node.address(), 1).await?;
     ensure!(in_plaintext()?.is_empty(), "{}", in_plaintext()?);
     ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
@@ -136,26 +103,6 @@ async fn responses_of_version_0_2_0_are_encrypted_in_the_background() -> anyhow:
     ctl(&node, "data erase shop --all-keys --actor ada --reason test", 0)?;
     let refused = send_requests(&place, node.address(), true).await.err().context("an erased key is replayed")?;
     ensure!(refused.to_string().contains("status: 409"), "{refused}");
-    node.stop().await
-}
-
-async fn replay_released_keys(version: &str, upgrades: bool) -> anyhow::Result<()> {
-    let place = unpack(&archive_of(version))?;
-    let has_segments = || place.data().join("log/manifest").exists();
-    let had_segments = has_segments();
-    let mut node = place.start().run().await?;
-    if upgrades {
-        let finish = ["upgrade", "finish", "--actor", "ada", "--reason", "a test"];
-        let run = Command::new(harness::binary()?)
-            .args(["ctl", "--address", &node.address().to_string()])
-            .args(finish)
-            .output()?;
-        ensure!(run.status.success(), "{run:?}");
-        node.kill()?;
-        node = place.start().run().await?;
-    }
-    ensure!(has_segments() == (had_segments || upgrades), "only an upgrade migrates the log");
-    ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
     node.stop().await
 }
 

@@ -119,10 +119,10 @@ fn expired_responses_leave_the_files_of_all_regions() -> anyhow::Result<()> {
 }
 
 #[test]
-fn keys_of_both_layouts_are_replayed_rotated_erased_and_expire() -> anyhow::Result<()> {
+fn keys_from_before_and_after_an_upgrade_are_replayed_rotated_erased_and_expire() -> anyhow::Result<()> {
     const POLICY: &str = "[policy.all]\nendpoints = ['*']\nseverity = 'high'\nretention = '100s'\n";
     run_scenario_in(
-        &Setting { version: ClusterVersion(13), partitions: 1, ..scrubbing(THREE, true) },
+        &Setting { version: ClusterVersion::LAST_RELEASE, partitions: 1, ..scrubbing(THREE, true) },
         1,
         async |regions| {
             let world = &regions.world;

@@ -146,8 +146,6 @@ fn a_region_drains_and_serves_again_under_load_and_every_call_is_answered() -> a
 fn a_cluster_switches_to_registration_under_load_and_every_call_is_answered() -> anyhow::Result<()> {
     run_scenario_in(&Setting { version: ClusterVersion(11), ..with_two_partitions(THREE) }, 2, async |regions| {
         let switch = async {
-            operator::finish_upgrade(&regions.world, 1).await?;
-            sleep(REPLICATED).await;
             let reply = regions.world.configure(2, ConfigChange::EnableRegistration { tenant: None }).await?;
             ensure!(!matches!(reply, ConfigReply::Refused { .. }), "{reply:?}");
             sleep(REPLICATED).await;

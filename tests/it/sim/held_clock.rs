@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast_client::proto::v1 as api;
 use tokio::time::sleep;
 
@@ -69,15 +68,4 @@ fn a_record_expires_after_its_retention_while_a_jump_is_not_accepted() -> anyhow
         })?;
     }
     Ok(())
-}
-
-#[test]
-fn a_jump_is_refused_while_it_would_shorten_retentions() -> anyhow::Result<()> {
-    run_scenario_in(&Setting { version: ClusterVersion(12), ..Setting::new(1, &["eu"]) }, 1, async |regions| {
-        environment::skip(4 * 24 * 60 * MINUTE);
-        let request = api::AcceptClockRequest { signature: policies::signature() };
-        let accepted = client::admin(regions.world.api(1)?)?.accept_clock(request).await;
-        ensure!(accepted.as_ref().is_err_and(|status| status.message().contains("upgrade finish")), "{accepted:?}");
-        Ok(())
-    })
 }

@@ -74,7 +74,7 @@ pub(super) fn settings(
         cluster_source: origin,
         severity: setting.severity,
         fingerprint_version: None,
-        initial_version: setting.version,
+        first_version: setting.version,
         on_lost_disk: OnLostDisk::Refuse,
         max_envelope_body_bytes: 1024 * 1024,
         max_connections: 1_000,

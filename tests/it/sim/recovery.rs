@@ -192,7 +192,7 @@ fn all_regions_are_restored_from_a_backup_of_one_node() -> anyhow::Result<()> {
 
 #[test]
 fn all_regions_of_an_older_cluster_are_restored() -> anyhow::Result<()> {
-    all_regions_are_lost(ClusterVersion(11))
+    all_regions_are_lost(ClusterVersion::LAST_RELEASE)
 }
 
 #[test]

@@ -491,7 +491,6 @@ fn a_running_cluster_is_upgraded_and_switched_to_registration() -> anyhow::Resul
         let upgrade = async || {
             let (plain, resident) =
                 (OldKeys::create(&regions, TENANT).await?, OldKeys::create(&regions, TENANT_WITH_HOME).await?);
-            operator::finish_upgrade(world, 1).await?;
             sleep(REPLICATED).await;
             switch(&regions, TENANT, &plain).await?;
             switch(&regions, TENANT_WITH_HOME, &resident).await?;

@@ -190,7 +190,7 @@ fn simulate(seed: u64) -> anyhow::Result<()> {
     let setting = Setting {
         founders: 3,
         tenants: AllowedTenants::Registered,
-        version: if seed.is_multiple_of(2) { ClusterVersion(12) } else { ClusterVersion::NEWEST },
+        version: if seed.is_multiple_of(2) { ClusterVersion::LAST_RELEASE } else { ClusterVersion::NEWEST },
         ..Setting::new(seed, &["eu", "us", "ap", "sa"])
     };
     let ran = run(setting, Trace::of(&format!("replacement-{seed}"))?, async |world| {
@@ -229,11 +229,10 @@ fn a_response_that_is_destroyed_with_its_region_breaks_no_promise() -> anyhow::R
     simulate(1_798_530_008)
 }
 
-/// The region cannot discard its record of the lost home, since it has a vote of the lost epoch. From version 13 on a
-/// presumed grant usually keeps the key in that home.
+/// The region cannot discard its record of the lost home, since it has a vote of the lost epoch.
 #[test]
 fn a_region_that_acts_for_both_homes_of_a_key_replays_it() -> anyhow::Result<()> {
-    let setting = Setting { founders: 3, version: ClusterVersion(12), ..Setting::new(1, &["eu", "us", "ap", "sa"]) };
+    let setting = Setting { founders: 3, ..Setting::new(1, &["eu", "us", "ap", "sa"]) };
     run_scenario_in(&setting, 1, async |regions| {
         let random = SeededRng::new(regions.world.setting.seed);
         let mut replacement = Replacement { regions, random, lost: 1, voter: 2, unaware: 3 };

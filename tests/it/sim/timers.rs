@@ -99,7 +99,6 @@ fn a_failover_at_a_round_trip_of_350_ms_takes_under_ten_seconds() -> anyhow::Res
 fn an_upgraded_cluster_keeps_its_lease() -> anyhow::Result<()> {
     run_scenario_in(&Setting { version: ClusterVersion(11), partitions: 1, ..apart(80) }, 1, async |regions| {
         regions.until_all_granted(2).await?;
-        operator::finish_upgrade(&regions.world, 1).await?;
         require_failover(&regions, 9 * SECOND..12 * SECOND).await
     })
 }

@@ -59,7 +59,7 @@ pub(crate) struct Setting {
     pub(crate) severity: Severity,
     /// Latency of a message between two regions, in milliseconds.
     pub(crate) apart_ms: Range<u64>,
-    /// The version that the cluster is created with.
+    /// The version that the cluster is created with. One before the last release is raised at once, as after a conversion.
     pub(crate) version: ClusterVersion,
     /// Only a registered tenant can have a home.
     pub(crate) tenants: AllowedTenants,

@@ -273,7 +273,7 @@ table! {
         STORE_TABLE_BYTES = Gauge, "holdfast_store_table_bytes" ["partition"]
             "Bytes of the group's table files. Until compaction, they include replaced entries.";
         STORE_BLOB_BYTES = Gauge, "holdfast_store_blob_bytes" ["partition"]
-            "Bytes of the group's blob files, which store envelopes of 4 KiB and more before cluster version 14.";
+            "Bytes of the group's blob files, in which releases before 0.5.0 have stored large envelopes.";
         STORE_MEMORY_BYTES = Gauge, "holdfast_store_memory_bytes" ["partition"]
             "Bytes of the group's writes that are in memory and in the log, but not in table files yet.";
         FREE_DISK_BYTES = Gauge, "holdfast_free_disk_bytes" []
@@ -289,7 +289,7 @@ table! {
     }
     "Governance" {
         REVIEW_DUE = Gauge, "holdfast_review_due_seconds" ["review"]
-            "Time until a review is due, as holdfast governance due shows it; negative once it is overdue. review is policy, trend or failover. Not shown while the audit log is empty, or before version 11 of the cluster.";
+            "Time until a review is due, as holdfast governance due shows it; negative once it is overdue. review is policy, trend or failover. Not shown while the audit log is empty.";
     }
     "Security" {
         PLAINTEXT_OPEN = Gauge, "holdfast_plaintext_connections" ["port"]

@@ -20,7 +20,7 @@ pub(super) const SEPARATE_STORES: Diagnosis = Diagnosis::new(
 );
 pub(super) const CANCELLED: Diagnosis = Diagnosis::new(
     "the framework cancels the handler or the middleware when the caller leaves, so the response is not stored",
-    "upgrade the SDK: Django under ASGI needs 0.7.0. Do not tie the handler's work to the caller's connection",
+    "do not tie the handler's work to the caller's connection",
 );
 const CACHED: Diagnosis = Diagnosis::new(
     "a cache in front of Holdfast answers writes, so a new order may get the response of an earlier one",

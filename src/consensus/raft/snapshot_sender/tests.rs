@@ -20,7 +20,6 @@ use crate::base::ids::{Digest, Epoch, HomeId, IdempotencyKey, PartitionCount, Re
 use crate::base::peer_proto::v1::peer_server::{Peer, PeerServer};
 use crate::base::peer_proto::v1::{self, SnapshotProgress};
 use crate::base::time::LogTime;
-use crate::consensus::peers::PROTOCOL;
 use crate::consensus::raft::log_store::GroupLog;
 use crate::consensus::raft::tests::cluster::region;
 use crate::consensus::raft::{Address, Group, GroupSettings, LogThread};
@@ -42,14 +41,13 @@ struct Node {
 
 fn peers(node_id: NodeId) -> Arc<Peers> {
     let me = v1::Node { node_id, disk: format!("d{node_id}"), ..v1::Node::default() };
-    Peers::new(me, v1::Facts { cluster_id: "c".to_owned(), protocol: PROTOCOL, ..v1::Facts::default() })
+    Peers::new(me, v1::Facts { cluster_id: "c".to_owned(), ..v1::Facts::default() })
 }
 
 fn open(path: &Path, node_id: NodeId) -> Store {
     let identity = pb::Identity { cluster_id: "c".to_owned(), node_id, partitions: 1, ..pb::Identity::default() };
     let settings = StoreSettings { block_cache_bytes: 8 << 20, write_buffer_bytes: 8 << 20 };
     let (store, _) = Store::open(path, &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
-    store.migrate_log().unwrap();
     store
 }
 

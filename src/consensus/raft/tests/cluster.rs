@@ -74,7 +74,6 @@ pub(in crate::consensus::raft) fn open_store(directory: &Path) -> Store {
     let identity =
         pb::Identity { cluster_id: "c".into(), node_id: 1, partitions: 1, regions, ..pb::Identity::default() };
     let (store, _) = Store::open(directory, &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
-    store.migrate_log().unwrap();
     store
 }
 

@@ -26,7 +26,8 @@ pub(super) fn decide(state: &ClusterConfig, change: &ProtectionChange, now: LogT
             Ok(None)
         }
     };
-    let erasure = next.cleanups.get(&round).filter(|new| new.erases.is_some() && state.version.has_erasure_times());
+    // An entry from before version 13 has to lead to the same audit entry as on the replicas that applied it then.
+    let erasure = next.cleanups.get(&round).filter(|new| new.erases.is_some() && state.version.0 >= 13);
     let detail = erasure.map(|erasure| audit_detail(erasure.requested_at)).unwrap_or_default();
     let audit = match decided {
         Ok(audit) => audit.map(|(action, target)| AuditRecord { action, target, detail }),

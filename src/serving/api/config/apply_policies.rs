@@ -17,7 +17,6 @@ use crate::region::failure::{Cause, InvalidInput};
 use crate::rules::cluster_config::ConfigReply;
 use crate::rules::cluster_config::command::{ConfigChange, ConfigCommand, PolicySource, PolicySummary};
 use crate::rules::cluster_config::fingerprint_selection::SelectionSpec;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::rules::policy::Severity;
 use crate::rules::policy::diff::{self, Change};
 use crate::rules::policy::exemption;
@@ -48,7 +47,6 @@ pub(in crate::serving::api) async fn apply(
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
     let (config, unnamed) = (region.cluster_config(), region.config().unnamed_severity());
-    check_version(&set, config.version)?;
     let mut sources = sources;
     // If the files were compared with another revision, the proposal is refused for that reason.
     if config.revision() == expected_revision {
@@ -176,43 +174,6 @@ fn parse_policies(sources: &[PolicySource], now_unix_ms: u64) -> Result<PolicySe
     if errors.is_empty() { Ok(set) } else { Err(wrong(errors)) }
 }
 
-/// Refuses fields that a node of an older program cannot parse: it would grant no new keys.
-fn check_version(set: &PolicySet, version: ClusterVersion) -> Result<(), ApiError> {
-    for (name, policy) in set.policies() {
-        if policy.complete.contract.headers.contains("set-cookie") && !version.has_stored_cookies() {
-            return Err(ApiError::ChangeRefused(format!(
-                "policy {name} has `set-cookie` in `response.headers`, which version {version} of the cluster lacks: \
-                 run `holdfast ctl upgrade finish` first"
-            )));
-        }
-        let tells_callers_apart =
-            policy.document.client_header.is_some() || policy.document.limits.keys_per_second_per_scope.is_some();
-        if tells_callers_apart && !version.has_caller_fields() {
-            return Err(ApiError::ChangeRefused(format!(
-                "policy {name} has `client_header` or `limits.keys_per_second_per_scope`, which version {version} of \
-                 the cluster lacks: run `holdfast ctl upgrade finish` first"
-            )));
-        }
-        let fields = &policy.document.response;
-        let has_filter =
-            fields.outcome_only.is_some() || fields.leave_out.is_some() || fields.leave_out_headers.is_some();
-        if has_filter && !version.has_response_filters() {
-            return Err(ApiError::ChangeRefused(format!(
-                "policy {name} has `outcome_only`, `leave_out` or `leave_out_headers` in `response`, which version \
-                 {version} of the cluster lacks: run `holdfast ctl upgrade finish` first"
-            )));
-        }
-    }
-    let is_newer = |policy: &set::Policy| policy.document.callers.is_some() || policy.document.exempt.is_some();
-    match set.policies().iter().find(|(_, policy)| is_newer(policy)) {
-        Some((name, _)) if !version.has_governance_fields() => Err(ApiError::ChangeRefused(format!(
-            "policy {name} has `callers` or `exempt`, which version {version} of the cluster lacks: run `holdfast ctl \
-             upgrade finish` first"
-        ))),
-        Some(_) | None => Ok(()),
-    }
-}
-
 fn summaries(set: &PolicySet) -> BTreeMap<PolicyName, PolicySummary> {
     let summary = |(name, policy): (&PolicyName, &set::Policy)| {
         let document = serde_json::to_vec(&policy.document).unwrap_or_default();
@@ -232,46 +193,22 @@ mod tests {
     }
 
     #[test]
-    fn exemptions_need_a_near_end_and_the_new_version() {
+    fn exemptions_need_a_near_end() {
         let with = |fields: &str| {
             parse_policies(&sources(&format!("[policy.a]\nendpoints = [\"x\"]\nseverity = \"high\"\n{fields}")), 0)
         };
         assert!(with("exempt.key = { reason = \"r\", until = 1971-01-02 }").is_err());
-        assert!(check_version(&with("").unwrap(), ClusterVersion::FIRST).is_ok());
-        for fields in ["exempt.key = { reason = \"r\", until = 1971-01-01 }", "callers = \"clients\""] {
-            assert!(check_version(&with(fields).unwrap(), ClusterVersion::FIRST).is_err(), "{fields}");
-            assert!(check_version(&with(fields).unwrap(), ClusterVersion::NEWEST).is_ok(), "{fields}");
-        }
+        assert!(with("exempt.key = { reason = \"r\", until = 1971-01-01 }").is_ok());
     }
 
     #[test]
-    fn the_fields_on_callers_need_version_16_and_name_no_secret() {
+    fn the_header_of_a_client_is_no_secret() {
         let with = |field: &str| {
             parse_policies(&sources(&format!("[policy.a]\nendpoints = ['x']\nseverity = 'high'\n{field}")), 0)
         };
-        for field in ["client_header = 'X-App'", "limits.keys_per_second_per_scope = 5"] {
-            let set = with(field).unwrap();
-            assert_eq!([15, 16].map(|version| check_version(&set, ClusterVersion(version)).is_ok()), [false, true]);
-        }
+        assert!(with("client_header = 'X-App'").is_ok());
         for name in ["Authorization", "cookie", "two words", ""] {
             assert!(with(&format!("client_header = '{name}'")).is_err(), "{name}");
-        }
-    }
-
-    #[test]
-    fn stored_cookies_need_version_14() {
-        let text = "[policy.a]\nendpoints = ['x']\nseverity = 'high'\nresponse.headers = ['Set-Cookie']";
-        let set = parse_policies(&sources(text), 0).unwrap();
-        assert_eq!([13, 14].map(|version| check_version(&set, ClusterVersion(version)).is_ok()), [false, true]);
-    }
-
-    #[test]
-    fn response_filters_need_version_12_even_if_they_omit_nothing() {
-        for field in ["outcome_only = false", "leave_out = []", "leave_out_headers = []"] {
-            let text = format!("[policy.a]\nendpoints = [\"x\"]\nseverity = \"high\"\nresponse.{field}");
-            let set = parse_policies(&sources(&text), 0).unwrap();
-            assert!(check_version(&set, ClusterVersion(11)).is_err(), "{field}");
-            assert!(check_version(&set, ClusterVersion(12)).is_ok(), "{field}");
         }
     }
 

@@ -21,7 +21,6 @@ use crate::region::fixture::{
 use crate::router::admin_calls::{AcceptClockCall, RotateCall};
 use crate::router::call::Call;
 use crate::router::proto_convert;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::rules::cluster_config::{ConfigChange, ConfigCommand};
 use crate::rules::reservation::record::Checkpoint;
 
@@ -68,21 +67,17 @@ fn signature() -> crate::rules::cluster_config::Signature {
 }
 
 #[tokio::test]
-async fn a_late_checkpoint_of_a_saga_is_ignored_from_version_15_on() {
+async fn a_late_checkpoint_of_a_saga_is_ignored() {
     let node = Fixture::sole_voter().await;
     let (first, second) = (r#"{"v":1,"input":1,"steps":[]}"#, r#"{"v":1,"input":1,"steps":[{"name":"a"}]}"#);
-    for (version, name, kept) in [(14, "a", first), (15, "b", second)] {
-        let command = ConfigCommand { signature: signature(), kind: ConfigChange::SetVersion(ClusterVersion(version)) };
-        node.region.config().change(command, test_deadline()).await.unwrap();
-        let named = GrantCall { key: key(name), token: grant(served(&node, &reserve(name)).await).0 };
-        for data in [first, second, first] {
-            let checkpoint = Checkpoint::new("saga:order".into(), data.as_bytes().into());
-            let stored = served(&node, &CheckpointCall { grant: named.clone(), checkpoint }).await;
-            assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
-        }
-        let record = served(&node, &LookupCall(key(name))).await.record.unwrap();
-        assert_eq!(record.checkpoint.unwrap().data, kept, "version {version}");
+    let named = GrantCall { key: key("a"), token: grant(served(&node, &reserve("a")).await).0 };
+    for data in [first, second, first] {
+        let checkpoint = Checkpoint::new("saga:order".into(), data.as_bytes().into());
+        let stored = served(&node, &CheckpointCall { grant: named.clone(), checkpoint }).await;
+        assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
     }
+    let record = served(&node, &LookupCall(key("a"))).await.record.unwrap();
+    assert_eq!(record.checkpoint.unwrap().data, second);
 }
 
 #[tokio::test]
@@ -151,26 +146,16 @@ async fn every_other_outcome_is_returned() {
     assert!(served(&node, &AcceptClockCall(crate::base::ids::PartitionId(0), signature())).await.unix_ms() > 0);
 }
 
-/// A node of an older version reads only `other_selection`. It knows fingerprints of version 1 and digests of the
-/// caller.
 #[tokio::test]
-async fn nodes_of_both_versions_get_the_fingerprint_method_of_a_key() {
+async fn a_forwarding_node_gets_the_fingerprint_method_of_a_key() {
     let node = Fixture::sole_voter().await;
     served(&node, &reserve("a")).await;
     let granted = fingerprint(7);
-    let reserved = async |version, selection| {
+    for (version, selection) in [(1, 2), (0, 0), (2, 1)] {
         let fingerprint = Fingerprint { version, selection, ..granted.clone() };
         let answer = forward(&node, &ReserveCall { fingerprint, ..reserve("a") }).await;
         let method = answer.other_method.map(|method| (method.version, method.selection));
         assert_eq!(method, Some((granted.version, granted.selection)));
-        (answer.other_selection, answer)
-    };
-    let (older, answer) = reserved(1, 2).await;
-    assert_eq!((older, answer.answer.and_then(|answer| answer.answer)), (1, None), "it computes the fingerprint again");
-    for (version, selection) in [(0, 0), (2, 1)] {
-        let (older, answer) = reserved(version, selection).await;
-        let failure = failure(answer);
-        assert_eq!((older, failure.code.as_str(), failure.definite), (0, "request-not-comparable", true));
     }
 }
 

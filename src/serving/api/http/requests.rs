@@ -88,8 +88,7 @@ pub(super) struct FingerprintedRequest {
     #[schema(value_type = Base64)]
     #[serde(default)]
     body_base64: String,
-    /// `body_base64` is only the beginning of the body. Such a request never equals one that was sent whole. Needs
-    /// version 11 of the cluster.
+    /// `body_base64` is only the beginning of the body. Such a request never equals one that was sent whole.
     #[serde(default)]
     partial: bool,
 }
@@ -224,7 +223,7 @@ pub(super) struct ClaimRequest {
     /// The lease, in milliseconds. The default is that of the last grant.
     #[schema(value_type = Option<u32>, minimum = 50, maximum = 3_600_000)]
     lease_ms: Option<WholeNumber<u32>>,
-    /// Also claim the key if it was released with a checkpoint. Needs version 11 of the cluster.
+    /// Also claim the key if it was released with a checkpoint.
     #[serde(default)]
     include_released: bool,
 }

@@ -232,11 +232,6 @@ fn invalid(text: impl Into<String>) -> Refusal {
 
 /// Writes an audit entry of a kind that only the console makes.
 async fn audit(visit: &Visit<'_>, signer: &Signer, action: AuditAction, target: String) -> Result<(), ApiError> {
-    if !visit.region.cluster_config().version.has_console_audit() {
-        let why =
-            "the audit log cannot record this before the cluster's upgrade is finished: see `holdfast ctl upgrade`";
-        return Err(ApiError::ChangeRefused(why.to_owned()));
-    }
     let signature = config::required_signature(Some(signer.signature.clone()))?;
     config::write_audit_entry(&visit.console.services, signature, action, target).await
 }

@@ -14,7 +14,7 @@ macro_rules! runbooks {
 static RUNBOOKS: &[(&str, &str)] = runbooks! {
     "README" "backups" "certificates" "conflicts" "corruption" "drills" "duplicate-write" "fsync-error" "full-disk"
     "health" "held-clock" "killed-node" "label-limit" "lost-disk" "lost-majority" "lost-region" "make-a-region"
-    "members" "move-a-home" "no-home-lease" "old-backup" "older-clusters" "outdated-data" "overdue-review" "probes"
+    "members" "move-a-home" "no-home-lease" "old-backup" "outdated-data" "overdue-review" "probes"
     "quota" "regions-behind" "regions" "restore" "reused-keys" "rolling-restart" "slow-node" "stopped-partition"
     "unknown-outcomes" "unreachable-node" "upgrade"
 };

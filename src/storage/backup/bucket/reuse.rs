@@ -117,7 +117,7 @@ impl Bucket {
             self.list_top()?.into_iter().map(|object| (object.location.into(), object.last_modified)).collect();
         for backup in backups.iter().rev() {
             let Some(index) = self.unless_unreadable(self.index(backup))? else { continue };
-            // 0.5.0 reuses a table without a check, so its index can be newer than the damage.
+            // A backup without an origin has reused its tables unchecked, so its index can be newer than the damage.
             let is_unchecked = index.manifest.origin.is_none();
             for stored in index.files {
                 let may_have_changed =

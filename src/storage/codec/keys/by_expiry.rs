@@ -4,8 +4,6 @@ use crate::base::ids::{Digest, RecordKey};
 use crate::base::time::LogTime;
 use crate::storage::codec::keys::{EXPIRY, push_name};
 
-/// Key of the mark that a group has such rows.
-pub const IN_USE: &[u8] = &[0x02];
 /// The first bytes of the rows that are ordered by expiry and contain payloads.
 pub(crate) const KINDS: [u8; 2] = [EXPIRY, LARGE_ANSWER];
 

@@ -1,4 +1,4 @@
-//! Changes of the logs, in any format. A log is a map from slots to bytes: the rules of Raft are left to `raft`.
+//! Changes of the logs. A log is a map from slots to bytes: the rules of Raft are left to `raft`.
 
 use bytes::Bytes;
 

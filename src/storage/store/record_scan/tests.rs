@@ -7,7 +7,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::*;
 use crate::storage::store::KeyQueue;
-use crate::storage::store::fixture::{BY_EXPIRY, BY_NAME, add, open, order, second, write};
+use crate::storage::store::fixture::{add, open, order, second, write};
 use crate::storage::store::record_writes::RecordVersion;
 
 /// Writes a record whose bytes name its expiry.
@@ -21,11 +21,14 @@ fn put(group: &GroupStore, key: &RecordKey, before: Option<LogTime>, expires_at:
 /// Counts the scans that miss a key while records move at random. `tamper` changes what the writer has reported.
 fn incomplete_scans(tamper: fn(&mut Departures)) -> usize {
     let dir = tempfile::tempdir().unwrap();
-    let (store, group) = open(dir.path(), BY_NAME);
+    let (_store, group) = open(dir.path());
     let mut random = StdRng::seed_from_u64(7);
     let mut model = BTreeMap::from_iter((0..40).map(|number| (order(number, 0).key, Some(second(number)))));
-    model.iter().for_each(|(key, at)| put(&group, key, None, *at));
-    store.adopt_version(BY_EXPIRY).unwrap();
+    // In the rows of a cluster before version 14.
+    for (key, at) in &model {
+        write(&group, |batch| batch.put(keys::record(key), format!("{at:?}")));
+        write(&group, |batch| batch.put(keys::expiry(at.unwrap(), key), ""));
+    }
     let is_incomplete = |_: &u32| {
         let (mut scan, mut seen) = (group.scan_records(None), BTreeSet::new());
         while let Some(page) = scan.next_page(random.random_range(1..8)).unwrap() {
@@ -56,7 +59,7 @@ fn no_record_is_missed_however_it_moves() {
 #[test]
 fn a_queue_has_a_key_that_has_moved_only_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (_store, group) = open(dir.path(), BY_EXPIRY);
+    let (_store, group) = open(dir.path());
     let key = order(1, 0).key;
     put(&group, &key, None, Some(second(1)));
     let queue = KeyQueue::new(group.scan_records(None));
@@ -69,7 +72,7 @@ fn a_queue_has_a_key_that_has_moved_only_once() {
 /// The blocks that `read` needs of a store with 3,000 orders.
 fn blocks_read(read: impl FnOnce(&GroupStore)) -> u64 {
     let dir = tempfile::tempdir().unwrap();
-    let (_store, group) = open(dir.path(), BY_EXPIRY);
+    let (_store, group) = open(dir.path());
     write(&group, |batch| (0..3_000).for_each(|number| add(batch, &order(number, 100))));
     group.flush().unwrap();
     set_perf_stats(PerfStatsLevel::EnableCount);
@@ -96,7 +99,7 @@ fn a_scan_reads_each_block_about_once_and_few_for_few_keys() {
 #[test]
 fn keys_that_ended_together_are_read_without_their_pointers() {
     let dir = tempfile::tempdir().unwrap();
-    let (_store, group) = open(dir.path(), BY_EXPIRY);
+    let (_store, group) = open(dir.path());
     let lives = Vec::from_iter((0..100).map(|number| order(number, 100 + number as usize * 30)));
     write(&group, |batch| lives.iter().for_each(|life| add(batch, life)));
     write(&group, |batch| lives[1..].iter().for_each(|life| batch.delete(keys::record(&life.key))));

@@ -9,13 +9,12 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::base::ids::{Epoch, GroupId, HomeId, PartitionId};
 use crate::reports::capacity::key_footprint::KeyFootprint;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::rules::multi_region::attempt::{CheckpointUpdate, CommitPosition};
 use crate::rules::multi_region::storage::RowReader as _;
 use crate::rules::multi_region::{MergedRecord, RowWrite};
 use crate::storage::codec::{self, pb};
-use crate::storage::store::fixture::{BY_EXPIRY, BY_NAME, add, open, order, second, write};
-use crate::storage::store::{Store, read_identity};
+use crate::storage::store::Store;
+use crate::storage::store::fixture::{add, add_by_name, open, order, second, write, write_blobs};
 
 fn sweep(group: &GroupStore, seconds: Range<u64>) {
     let due = group.due_records(second(seconds.start), second(seconds.end), usize::MAX).unwrap();
@@ -57,15 +56,20 @@ impl Expected {
 #[test]
 fn random_changes_read_back_in_both_layouts_and_leave_no_row() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, group) = open(dir.path(), BY_NAME);
+    let (_store, group) = open(dir.path());
     let mut random = StdRng::seed_from_u64(71);
     let mut model: BTreeMap<_, _> = (0..30).map(|number| (order(number, 0).key, Expected::default())).collect();
+    // In the rows of a cluster before version 14.
+    for (key, expected) in &mut model {
+        let (digest, at, value) = (Digest([0; 32]), second(random.random_range(0..3)), Bytes::from(vec![9; 30]));
+        write(&group, |batch| {
+            batch.put(keys::record(key), &value);
+            batch.put(keys::envelope(key, &digest), &value);
+            batch.put(keys::expiry(at, key), "");
+        });
+        *expected = Expected { record: Some((value.clone(), Some(at))), envelopes: [(digest, value)].into() };
+    }
     for round in 0..1_500 {
-        if round == 200 {
-            assert_eq!(kinds_of_rows(&group), [0x10, 0x20, 0x30].into(), "the rows of version 13");
-            assert!(group.due_records(second(0), second(9), 99).unwrap().iter().all(|due| due.row.is_empty()));
-            store.adopt_version(BY_EXPIRY).unwrap();
-        }
         let (key, expected) = model.iter_mut().nth(random.random_range(0..30)).unwrap();
         let count = random.random_range(1..5);
         write(&group, |batch| (0..count).for_each(|_| expected.change(key, &mut batch.records, &mut random)));
@@ -84,13 +88,13 @@ fn random_changes_read_back_in_both_layouts_and_leave_no_row() {
     for (key, Expected { record, envelopes }) in model {
         write(&group, |batch| batch.records.remove(&key, record.and_then(|(_, at)| at), envelopes.into_keys()));
     }
-    assert_eq!(kinds_of_rows(&group), [0x02, 0x32].into());
+    assert_eq!(kinds_of_rows(&group), [0x32].into());
 }
 
 #[test]
 fn a_pointer_without_its_row_is_damage_and_no_new_key() {
     let dir = tempfile::tempdir().unwrap();
-    let (_store, group) = open(dir.path(), BY_EXPIRY);
+    let (_store, group) = open(dir.path());
     let life = order(1, 3_000);
     write(&group, |batch| add(batch, &life));
     write(&group, |batch| batch.delete(by_expiry::large_answer(second(1), &life.key, &life.digest)));
@@ -105,7 +109,7 @@ fn a_pointer_without_its_row_is_damage_and_no_new_key() {
 #[test]
 fn a_record_that_moves_all_the_time_is_always_found() {
     let dir = tempfile::tempdir().unwrap();
-    let (_store, group) = open(dir.path(), BY_EXPIRY);
+    let (_store, group) = open(dir.path());
     let life = order(0, 3_000);
     write(&group, |batch| add(batch, &life));
     std::thread::scope(|scope| {
@@ -125,17 +129,16 @@ fn a_record_that_moves_all_the_time_is_always_found() {
 #[test]
 fn sweeps_and_counts_need_no_lookup_by_name() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, group) = open(dir.path(), BY_NAME);
+    let (store, group) = open(dir.path());
     let lives = [order(1, 10), order(2, 3_000)];
-    write(&group, |batch| lives.iter().for_each(|life| add(batch, life)));
+    write(&group, |batch| lives.iter().for_each(|life| add_by_name(batch, life)));
     let usages = group.count_usages().unwrap();
     sweep(&group, 0..9);
-    store.adopt_version(BY_EXPIRY).unwrap();
     write(&group, |batch| lives.iter().for_each(|life| add(batch, life)));
     write(&group, |batch| lives.iter().for_each(|life| batch.delete(keys::record(&life.key))));
     assert_eq!(group.count_usages().unwrap(), usages);
     sweep(&group, 0..9);
-    assert_eq!(kinds_of_rows(&group), [0x02, 0x32].into());
+    assert_eq!(kinds_of_rows(&group), [0x32].into());
 
     let global = store.group(GroupId::global(PartitionId(0)));
     let home = HomeId::parse("eu").unwrap();
@@ -158,11 +161,11 @@ fn sweeps_and_counts_need_no_lookup_by_name() {
 }
 
 #[test]
-fn a_snapshot_with_the_new_rows_locks_older_programs_out() {
-    for version in [BY_NAME, BY_EXPIRY] {
+fn a_snapshot_carries_both_layouts() {
+    for add in [add_by_name, add] {
         let dir = tempfile::tempdir().unwrap();
-        let (_sender, source) = open(&dir.path().join("sender"), version);
-        let (receiver, target) = open(&dir.path().join("receiver"), BY_NAME);
+        let (_sender, source) = open(&dir.path().join("sender"));
+        let (_receiver, target) = open(&dir.path().join("receiver"));
         let last = pb::LogId { term: 1, node_id: 1, index: 9 };
         let state = pb::GroupState { applied: Some(last), ..pb::GroupState::default() };
         let lives = Vec::from_iter((0..1_400).map(|number| order(number, 2_000 + number as usize % 2 * 100)));
@@ -180,8 +183,6 @@ fn a_snapshot_with_the_new_rows_locks_older_programs_out() {
         target.install(incoming.finish().unwrap(), last).unwrap();
         let scanned = std::iter::from_fn(|| scan.next_page(500).unwrap()).flatten().map(|(key, _)| key);
         assert_eq!(BTreeSet::from_iter(scanned).len(), lives.len(), "a scan begins again");
-        receiver.adopt_version(BY_NAME).unwrap();
-        assert_eq!(read_identity(&dir.path().join("receiver")).unwrap().unwrap().version, version.0);
         let envelope = |life: &KeyFootprint| target.stored_envelope(&life.key, &life.digest).unwrap().unwrap();
         assert!(lives.iter().all(|life| envelope(life) == life.envelope));
     }
@@ -239,7 +240,7 @@ fn is_in_files(path: &Path, life: &KeyFootprint) -> bool {
 #[test]
 fn a_scrub_rewrites_only_around_what_was_removed_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, group) = open(dir.path(), BY_EXPIRY);
+    let (store, group) = open(dir.path());
     shrink(&group, 512);
     let lives = Vec::from_iter((0..6_000).map(|number| order(number, 1_000 + number as usize % 2 * 1_100)));
     lives.chunks(100).for_each(|lives| write(&group, |batch| lives.iter().for_each(|life| add(batch, life))));
@@ -260,7 +261,7 @@ fn a_scrub_rewrites_only_around_what_was_removed_also_after_a_restart() {
     let gone = [0, 99, 2_001, 4_000, 4_001, 4_002];
     assert!(gone.iter().all(|number| is_in_files(dir.path(), &lives[*number])));
 
-    let (store, group) = open(dir.path(), BY_EXPIRY);
+    let (store, group) = open(dir.path());
     shrink(&group, 512);
     let marks = group.rows(by_expiry::scrub_marks(), 99, |_, _| Ok(())).unwrap().len();
     let earlier = store.scrub_point().unwrap();
@@ -277,19 +278,14 @@ fn a_scrub_rewrites_only_around_what_was_removed_also_after_a_restart() {
 #[test]
 fn the_first_scrub_after_the_upgrade_ends_the_blob_files() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path(), BY_NAME));
-    let (store, group) = open(dir.path(), BY_NAME);
+    let (store, group) = open(dir.path());
     let (expired, kept) = (order(1, 9_000), order(2, 9_000));
-    write(&group, |batch| [&expired, &kept].into_iter().for_each(|life| add(batch, life)));
+    write_blobs(&group, true);
+    write(&group, |batch| [&expired, &kept].into_iter().for_each(|life| add_by_name(batch, life)));
     group.flush().unwrap();
     assert!(group.sizes().unwrap().blob_bytes > 0);
-    let newest_options = || {
-        let names = std::fs::read_dir(dir.path().join("db")).unwrap().map(|file| file.unwrap().file_name());
-        names.filter(|name| name.to_string_lossy().starts_with("OPTIONS")).max().unwrap()
-    };
-    let before = newest_options();
-    store.adopt_version(BY_EXPIRY).unwrap();
-    assert_eq!(newest_options(), before, "`upgrade finish` would wait for a file of all options for each group");
+    drop((store, group));
+    let (store, group) = open(dir.path());
     sweep(&group, 0..2);
     store.scrub(&store.scrub_point().unwrap()).unwrap();
     write(&group, |batch| add(batch, &order(3, 9_000)));
@@ -312,9 +308,9 @@ struct Turnover {
 
 /// Measures one of 16 partitions of so many keys, with all sizes divided. The scrub follows a fourteenth of the
 /// retention after another, as with 12 hours and a week.
-fn turnover(version: ClusterVersion, keys: u64, divisor: u64) -> Turnover {
+fn turnover(keys: u64, divisor: u64) -> Turnover {
     let dir = tempfile::tempdir().unwrap();
-    let (store, group) = open(dir.path(), version);
+    let (store, group) = open(dir.path());
     shrink(&group, divisor);
     let batches = keys / 16 / divisor / 100;
     let mut kept = VecDeque::new();
@@ -355,36 +351,32 @@ fn turnover(version: ClusterVersion, keys: u64, divisor: u64) -> Turnover {
 
 #[test]
 fn a_full_group_rewrites_few_rows() {
-    let cost = turnover(BY_EXPIRY, 16_000_000, 96);
+    let cost = turnover(16_000_000, 96);
     assert!((1_000.0..4_500.0).contains(&cost.written_bytes_per_key), "{cost:?}");
     assert!((4.0..35.0).contains(&cost.compacted_rows_per_key), "{cost:?}");
     assert!(cost.scrubbed_share < 0.5 && cost.erasing_share < 1.0, "{cost:?}");
 }
 
 #[test]
-fn soak_a_full_group_in_both_layouts() {
+fn soak_a_full_group() {
     let Some(out) = std::env::var_os("HOLDFAST_SOAK_OUT") else { return };
     // With `SOAK_DIVISOR=1` the group has its real size.
     let divisor = std::env::var("SOAK_DIVISOR").map_or(32, |text| text.parse().unwrap());
-    let mut lines = String::new();
-    for version in [BY_EXPIRY, BY_NAME] {
-        lines += &format!("version {version}: {:.2?}\n", turnover(version, 50_000_000, divisor));
-        std::fs::write(Path::new(&out).join("layouts.txt"), &lines).unwrap();
-    }
+    std::fs::write(Path::new(&out).join("layouts.txt"), format!("{:.2?}\n", turnover(50_000_000, divisor))).unwrap();
 }
 
 #[test]
 fn a_key_is_cached_only_with_its_response_and_asking_hides_no_record() {
-    for (version, envelope_bytes) in [(BY_NAME, 200), (BY_NAME, 50_000), (BY_EXPIRY, 200), (BY_EXPIRY, 50_000)] {
+    for (is_by_name, envelope_bytes) in [(true, 200), (true, 50_000), (false, 200), (false, 50_000)] {
         let dir = tempfile::tempdir().unwrap();
-        let (_store, group) = open(dir.path(), version);
+        let (_store, group) = open(dir.path());
         let life = order(1, envelope_bytes);
-        write(&group, |batch| add(batch, &life));
+        write(&group, |batch| if is_by_name { add_by_name(batch, &life) } else { add(batch, &life) });
         assert!(group.is_cached(&life.key));
         group.compact();
         assert!(!group.is_cached(&life.key) && !group.is_cached(&life.key), "asking reads nothing");
         assert_eq!(group.record(&life.key).unwrap(), Some(life.completed));
-        assert_eq!(group.is_cached(&life.key), (version, envelope_bytes) == (BY_EXPIRY, 200), "{version}");
+        assert_eq!(group.is_cached(&life.key), (is_by_name, envelope_bytes) == (false, 200));
         group.load_into_cache(&life.key);
         assert!(group.is_cached(&life.key));
     }

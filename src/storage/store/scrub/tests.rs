@@ -7,6 +7,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::*;
 use crate::base::ids::PartitionCount;
 use crate::reports::capacity::key_footprint::KeyFootprint;
+use crate::storage::store::fixture::write_blobs;
 use crate::storage::store::{GroupBatch, StoreSettings};
 
 fn open(path: &Path) -> Store {
@@ -66,12 +67,11 @@ fn a_group_is_rewritten_only_if_it_may_have_outdated_payloads() {
 
 #[test]
 fn steps_between_writes_leave_no_removed_value_and_every_other() {
-    for value_bytes in [100, limits::BLOB_BYTES as usize] {
+    for value_bytes in [100, 4_096] {
         let dir = tempfile::tempdir().unwrap();
-        // Only an existing directory of an earlier version has blob files.
-        drop(open(dir.path()));
         let store = open(dir.path());
         let group = store.group(GroupId(1));
+        write_blobs(&group, true);
         let mut random = rand::rngs::StdRng::seed_from_u64(60);
         let values: Vec<Vec<u8>> = (0..40).map(|_| (0..value_bytes).map(|_| random.random()).collect()).collect();
         let value = |key: u8| &values[usize::from(key)];
@@ -81,6 +81,7 @@ fn steps_between_writes_leave_no_removed_value_and_every_other() {
             group.flush().unwrap();
             group.inner.db.compact_range_cf(&group.family().unwrap(), Some([keys.start]), Some([keys.end]));
         }
+        write_blobs(&group, false);
         write(&group, |batch| (0..40).step_by(3).for_each(|key| batch.delete([key])));
         let mut steps = 0;
         let between = |_| {

@@ -49,7 +49,7 @@ fn put(group: &GroupStore, key: &[u8], value: &[u8]) {
     db.put_cf_opt(&group.current.family(db).unwrap(), key, value, &options).unwrap();
 }
 
-/// Writes rows of all sizes, some as blobs, some flushed and some in memory, and the state at `index`.
+/// Writes rows of all sizes, some flushed and some in memory, and the state at `index`.
 pub(super) fn fill(group: &GroupStore, seed: u64, rows: u64, index: u64) {
     for row in 0..rows {
         let bytes = [0, 40, 700, 5_000, 70_000][usize::try_from(row % 5).unwrap()];
@@ -157,12 +157,9 @@ fn an_interrupted_install_leaves_the_old_or_the_new_state() {
     let export = export(&source);
     let new = rows(&source);
     let commit = STEPS.iter().position(|(name, _)| *name == "commit").unwrap();
-    for (done, has_segments) in (0..=STEPS.len()).flat_map(|done| [(done, false), (done, true)]) {
-        let path = dir.path().join(format!("{done}-{has_segments}"));
+    for done in 0..=STEPS.len() {
+        let path = dir.path().join(done.to_string());
         let store = open(&path).unwrap();
-        if has_segments {
-            store.migrate_log().unwrap();
-        }
         let target = store.group(PARTITION);
         fill(&target, 3, 50, 20);
         target.flush().unwrap();
@@ -203,14 +200,13 @@ fn a_restart_between_the_commit_and_the_purge_completes_the_install() {
     let (from, path) = (open(&dir.path().join("from")).unwrap(), dir.path().join("to"));
     fill(&from.group(PARTITION), 1, 500, 70);
     let store = open(&path).unwrap();
-    store.migrate_log().unwrap();
     let mut log = LogBatch::default();
     (68..=71).for_each(|index| log.put_entry(PARTITION, index, vec![1]));
     store.log().write(log).unwrap();
     let target = store.group(PARTITION);
     let mut install = Install::new(target.clone(), receive(&target, &export(&from.group(PARTITION))), id(70));
     STEPS.iter().take_while(|(name, _)| *name != "commit").for_each(|(name, step)| step(&mut install).expect(name));
-    store.log().write_after(install.pointer_row(), &LogBatch::default()).unwrap();
+    store.log().write_after(install.pointer_row(), LogBatch::default()).unwrap();
     drop((install, target, store));
 
     let store = open(&path).unwrap();

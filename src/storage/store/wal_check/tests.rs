@@ -210,7 +210,7 @@ fn open(directory: &Path) -> Result<Database, rocksdb::Error> {
     let shared = shared_options();
     let mut families = vec![
         ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, shared.default_family()),
-        ColumnFamilyDescriptor::new(keys::LOG_FAMILY, shared.log()),
+        ColumnFamilyDescriptor::new(keys::LOG_FAMILY, shared.default_family()),
     ];
     families.extend(groups().map(|id| ColumnFamilyDescriptor::new(keys::family(id, 0), shared.state())));
     Database::open_cf_descriptors(&shared.database(), directory, families)

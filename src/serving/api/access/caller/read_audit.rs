@@ -106,14 +106,9 @@ impl Caller {
     }
 
     async fn commit_read(&self, router: &Router, kind: ReadKind, target: String) -> Result<(), ApiError> {
-        let version = router.region().cluster_config().version;
-        if !version.has_console_audit() {
-            let why = format!("version {version} of the cluster audits no reads: run `holdfast ctl upgrade finish`");
-            return Err(ApiError::ChangeRefused(why));
-        }
         let action = match kind {
-            ReadKind::Backup if version.has_backup_role() => AuditAction::Backup,
-            ReadKind::Backup | ReadKind::Query | ReadKind::Reservation => AuditAction::ShowResponse,
+            ReadKind::Backup => AuditAction::Backup,
+            ReadKind::Query | ReadKind::Reservation => AuditAction::ShowResponse,
         };
         let address = self.0.as_ref().and_then(|caller| caller.address);
         let from = address.map(|address| format!(" from {}", address.ip())).unwrap_or_default();
