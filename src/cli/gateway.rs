@@ -80,7 +80,7 @@ pub(crate) struct Gateway {
     #[arg(long)]
     check: bool,
 
-    /// Fingerprint version of new keys, for the embedded store: 1 or 2. Without it: that of the cluster, as for a server
+    /// Fingerprint version of new keys, for the embedded store: 1 or 2. Without it: 2
     #[arg(long, value_name = "VERSION", requires = "embedded")]
     fingerprint_version: Option<u64>,
 

@@ -1,7 +1,7 @@
 //! Reads all keys of a tenant from a node, for commands that need them in no order.
 
 use holdfast_client::proto::v1;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use crate::base::limits;
 use crate::cli::client::{NodeConnection, RESPONSE_TIMEOUT};

@@ -218,8 +218,7 @@ async fn attempt(
         (Allowed::Refuse, took) => took == DamageResult::Refused,
         (Allowed::ForgetSuffix, _) | (_, DamageResult::Right) => true,
         (Allowed::RefuseOrRight, DamageResult::Refused | DamageResult::Stopped) => true,
-        (Allowed::RefuseOrRight | Allowed::Right, DamageResult::Forgot) => false,
-        (Allowed::Right, DamageResult::Refused | DamageResult::Stopped) => false,
+        (Allowed::RefuseOrRight, DamageResult::Forgot) => false,
     };
     ensure!(fits, "the node {took:?}");
     Ok(took)

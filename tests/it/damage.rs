@@ -16,7 +16,6 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use rand::RngExt as _;
 
 use crate::rng::SeededRng;
@@ -40,8 +39,6 @@ pub(crate) enum Damage {
     Cut { to: u64 },
     /// Sets every byte of a sector.
     Fill { sector: usize, byte: u8 },
-    /// Appends bytes.
-    Append { bytes: Vec<u8> },
     /// Removes the file.
     Removed,
 }
@@ -53,8 +50,6 @@ pub(crate) enum Allowed {
     Refuse,
     /// Refuse to start, or answer everything as acknowledged.
     RefuseOrRight,
-    /// Only answer everything as acknowledged.
-    Right,
     /// As [`Allowed::RefuseOrRight`], or lose the latest writes.
     ForgetSuffix,
 }
@@ -83,10 +78,6 @@ impl Damage {
             Self::Cut { to } => OpenOptions::new().write(true).open(path)?.set_len(*to)?,
             Self::Fill { sector, byte } => {
                 OpenOptions::new().write(true).open(path)?.write_all_at(&[*byte; SECTOR], (sector * SECTOR) as u64)?;
-            }
-            Self::Append { bytes } => {
-                let file = OpenOptions::new().write(true).open(path)?;
-                file.write_all_at(bytes, file.metadata()?.len())?;
             }
             Self::Flip { at, bit } => {
                 let file = OpenOptions::new().read(true).write(true).open(path)?;

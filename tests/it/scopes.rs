@@ -4,7 +4,6 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use holdfast_client::keys::IdempotencyKey;
-use serde_json::json;
 
 use crate::client::Client;
 use crate::harness::TestFolder;

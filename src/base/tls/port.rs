@@ -152,7 +152,7 @@ impl PortTls {
 
     /// Uses changed files for new connections, until it is dropped. Files that cannot be used change nothing.
     pub(crate) async fn reload_forever(self) -> Infallible {
-        let Some(tls) = self.enabled else { return std::future::pending().await };
+        let Some(tls) = self.enabled else { std::future::pending::<!>().await };
         let mut logged = None;
         loop {
             let tls = Arc::clone(&tls);

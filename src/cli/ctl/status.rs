@@ -9,9 +9,6 @@ use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 
-/// The state of a group that serves requests, as the API writes it.
-const SERVING: &str = "serving";
-
 /// Flags of `holdfast ctl status`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Status {
@@ -159,7 +156,7 @@ mod tests {
     use super::*;
 
     fn status() -> v1::StatusResponse {
-        let serving = v1::GroupStatus { state: SERVING.to_owned(), applied_index: 7, ..v1::GroupStatus::default() };
+        let serving = v1::GroupStatus { state: "serving".to_owned(), applied_index: 7, ..v1::GroupStatus::default() };
         v1::StatusResponse { node_id: 3, region: "eu".to_owned(), groups: vec![serving], ..Default::default() }
     }
 

@@ -159,7 +159,7 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
 /// Places orders at an even rate, each by its own customer, in each region in turn.
 async fn place_orders(shop: Arc<Shop>, rate: u32) {
     let begun = clock::monotonic();
-    for order in 0_u64.. {
+    for order in 0..u64::MAX {
         let due = begun.plus(Duration::from_secs(order) / rate);
         tokio::time::sleep(due.since(clock::monotonic())).await;
         let home = usize::try_from(order).unwrap_or_default() % NAMES.len();

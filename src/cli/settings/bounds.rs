@@ -26,7 +26,7 @@ impl fmt::Display for SettingBounds {
 const GIB: u64 = 1024 * 1024 * 1024;
 
 /// The bounds of all numeric settings.
-pub(crate) const BOUNDS: [SettingBounds; 13] = [
+pub(crate) const BOUNDS: [SettingBounds; 12] = [
     // A missing number in a protobuf message reads as 0, so no node has this number.
     SettingBounds { name: "node_id", least: 1, most: u64::MAX },
     SettingBounds {

@@ -128,13 +128,6 @@ impl GroupState {
         self.cluster_keys.first().map_or(1, |key| key.id.saturating_add(1))
     }
 
-    /// Whether the region was ever restored from one data directory, so that it lacked some of its grants at least for
-    /// a while.
-    #[must_use]
-    pub(crate) fn is_restored(&self) -> bool {
-        self.homes.values().any(|home| home.hides_until > LogTime::default())
-    }
-
     /// A home of the regional log, for changes.
     pub(super) fn home_mut(&mut self, name: &HomeId) -> &mut RegionalHome {
         Arc::make_mut(&mut self.homes).entry(name.clone()).or_default()

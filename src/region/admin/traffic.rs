@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::region::Region;
-use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure};
+use crate::region::failure::{Cause, Failure, storage_failure};
 use crate::rules::traffic::{Day, Report, TrafficSummary};
 
 /// The traffic that gateways and middleware report.

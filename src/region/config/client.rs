@@ -15,7 +15,6 @@ use crate::region::config::owner::ConfigOwner;
 use crate::region::failure::{Cause, Failure, config_being_copied, from_propose_error, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
-use crate::rules::cluster_config::regions::RegionChange;
 use crate::rules::cluster_config::{self, ClusterConfig};
 use crate::rules::traffic::Report;
 use crate::storage::codec::batch::LogOperation;

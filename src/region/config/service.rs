@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_client::fingerprint::{FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Selection};
+use holdfast_client::fingerprint::{FINGERPRINT_VERSION_2, Selection};
 use holdfast_client::keys::KeyKind;
 
 use crate::base::clock::{self, Monotonic};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::base::clock::Monotonic;
 use crate::base::ids::{FencingToken, HomeId, RecordKey};
 use crate::base::limits;
-use crate::region::failure::{Cause, Failure, InvalidInput};
+use crate::region::failure::{Cause, Failure};
 use crate::region::keys::leader_call::{LeaderCall, import_failure, region_unreachable};
 use crate::rules::multi_region::Home;
 use crate::rules::multi_region::attempt::GrantName;

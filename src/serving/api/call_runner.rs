@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::session_answer::Answer;
 use holdfast_client::proto::v1::session_call::Call as Message;

@@ -11,7 +11,6 @@ use super::decode;
 use super::error::{ApiError, Code};
 use super::grpc::{GrpcResult, Services};
 use crate::base::{clock, platform};
-use crate::region::failure::{Failure, InvalidInput};
 use crate::router::protection::NodeProtection;
 use crate::rules::cluster_config::ConfigChange;
 use crate::rules::cluster_config::protection::{Cleanup, KeySelection, ProtectionChange, RootKeyId, Stage};

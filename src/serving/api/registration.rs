@@ -6,7 +6,6 @@ use super::config::{commit_change, default_deadline, required_signature};
 use super::decode;
 use super::error::ApiError;
 use super::grpc::Services;
-use crate::region::failure::{Failure, InvalidInput};
 use crate::rules::cluster_config::command::ConfigChange;
 
 /// Switches one tenant, or all without a home, and waits a moment for the homes to follow.

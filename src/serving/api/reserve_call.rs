@@ -19,7 +19,7 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod};
 use crate::base::platform;
 use crate::region::calls::{GrantCall, ReserveCall};
-use crate::region::failure::{CallError, Cause, Failure, InvalidInput};
+use crate::region::failure::{CallError, Cause, Failure};
 use crate::router::{self, Router};
 use crate::rules::cluster_config::fingerprint_selection::BUILT_IN;
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 100.0;
@@ -16,7 +16,7 @@ pub(super) struct Line {
 
 /// A chart with a scale from 0 to a round number. `slots` is the number of values that its width stands for, and `since`
 /// the time at its left edge. Shorter lines end at the right edge.
-pub(super) fn chart(lines: &[Line], slots: usize, since: &str, format: impl Fn(f64) -> String) -> Markup {
+pub(super) fn chart(lines: &[Line], slots: usize, since: &str, format: impl Fn(f64) -> String) -> Html {
     let highest = lines.iter().flat_map(|line| &line.values).flatten().copied().fold(0.0, f64::max);
     let top = round_up(highest);
     let names: Vec<&str> = lines.iter().map(|line| line.name).collect();

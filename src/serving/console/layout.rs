@@ -1,10 +1,10 @@
 //! The frame of every page: navigation, the node that answered, the age of the figures, the command that shows the same.
 
-use axum::response::{Html, IntoResponse as _, Response};
+use axum::response::{self, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::visit::{Visit, link};
 use super::widgets::{Level, notice, sentence, time, user};
@@ -45,8 +45,8 @@ pub(super) struct Page {
     /// When its figures were read, in milliseconds since the Unix epoch. `None` if it has none, and does not change.
     pub(super) read_at: Option<u64>,
     /// What stands above the changing part, such as a form.
-    pub(super) controls: Markup,
-    pub(super) body: Markup,
+    pub(super) controls: Html,
+    pub(super) body: Html,
     /// The file that is sent in place of the page.
     pub(super) download: Option<Download>,
 }
@@ -73,19 +73,19 @@ impl Page {
                 .into_response();
         }
         let age_ms = self.read_at.map(|read_at| clock::wall_unix_ms().saturating_sub(read_at));
-        let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(Digest::of(self.body.0.as_bytes()).0));
+        let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(Digest::of(self.body.clone().into_string().as_bytes()).0));
         let Some(age_ms) = age_ms.filter(|_| request.contains_key(LIVE)) else {
-            return (self.status, Html(self.framed(visit, age_ms, &tag).0)).into_response();
+            return (self.status, response::Html(self.framed(visit, age_ms, &tag).into_string())).into_response();
         };
         let is_unchanged = request.get(header::IF_NONE_MATCH).is_some_and(|known| *known == tag);
         let headers = [(header::ETAG, tag), (AGE, age_ms.to_string()), (header::VARY, LIVE.to_string())];
         match is_unchanged {
             true => (StatusCode::NOT_MODIFIED, headers).into_response(),
-            false => (self.status, headers, Html(self.body.0)).into_response(),
+            false => (self.status, headers, response::Html(self.body.into_string())).into_response(),
         }
     }
 
-    fn framed(&self, visit: &Visit<'_>, age_ms: Option<u64>, tag: &str) -> Markup {
+    fn framed(&self, visit: &Visit<'_>, age_ms: Option<u64>, tag: &str) -> Html {
         let (region, viewer) = (visit.region, &visit.viewer);
         let sections = SECTIONS.iter().filter(|(path, _)| *path != "regions" || !region.is_single_region());
         let header = html! {
@@ -154,7 +154,7 @@ impl Refusal {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "This node is making too many pages at once. Try again in a moment.")
     }
 
-    pub(super) fn notice(&self) -> Markup {
+    pub(super) fn notice(&self) -> Html {
         notice(Level::Urgent, user(&self.text))
     }
 
@@ -191,12 +191,12 @@ impl From<ApiError> for Refusal {
 }
 
 /// A page without navigation.
-pub(super) fn bare_page(status: StatusCode, title: &str, body: &Markup) -> Response {
+pub(super) fn bare_page(status: StatusCode, title: &str, body: &Html) -> Response {
     let main = html! { div.title { h1 { (title) } } (body) };
-    (status, Html(document(title, &Markup::default(), &main).0)).into_response()
+    (status, response::Html(document(title, &Html::default(), &main).into_string())).into_response()
 }
 
-fn document(title: &str, header: &Markup, main: &Markup) -> Markup {
+fn document(title: &str, header: &Html, main: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {

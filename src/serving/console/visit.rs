@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::{StatusCode, Uri};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::Refusal;
 use super::sampler::Sample;
@@ -90,7 +90,7 @@ impl<'a> Visit<'a> {
     }
 
     /// The part of a list that the parameter `cursor` selects, and the links to the other parts.
-    pub(super) fn window<'r, T>(&self, cursor: &str, rows: &'r [T]) -> (&'r [T], Markup) {
+    pub(super) fn window<'r, T>(&self, cursor: &str, rows: &'r [T]) -> (&'r [T], Html) {
         let start = self.params.get(cursor).parse().ok().filter(|start| *start < rows.len()).unwrap_or(0);
         let end = rows.len().min(start + limits::CONSOLE_ROWS);
         let count = |number: usize| humanize::count(number as u64);

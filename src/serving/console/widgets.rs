@@ -2,7 +2,7 @@
 
 use chrono::DateTime;
 use holdfast_client::proto::v1;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::visit::link;
 use crate::base::humanize;
@@ -34,44 +34,44 @@ impl Level {
 }
 
 /// A state, in a few words.
-pub(super) fn badge(level: Level, text: impl Render) -> Markup {
+pub(super) fn badge(level: Level, text: impl ToHtml) -> Html {
     html! { span class={ "badge " (level.class()) } { (text) } }
 }
 
 /// A sentence that stands out.
-pub(super) fn notice(level: Level, text: impl Render) -> Markup {
+pub(super) fn notice(level: Level, text: impl ToHtml) -> Html {
     html! { p class={ "notice " (level.class()) } { span { (text) } } }
 }
 
 /// Text of a user. Its direction does not affect what surrounds it.
-pub(super) fn user(text: &str) -> Markup {
+pub(super) fn user(text: &str) -> Html {
     html! { @if !text.is_empty() { bdi { (text) } } }
 }
 
 /// A name that a client has chosen, such as a key or an endpoint.
-pub(super) fn name(text: &str) -> Markup {
+pub(super) fn name(text: &str) -> Html {
     html! { bdi.name { (text) } }
 }
 
 /// A link to the page of a key.
-pub(super) fn key_link(tenant: &str, key: &str) -> Markup {
+pub(super) fn key_link(tenant: &str, key: &str) -> Html {
     html! { a href=(link("keys", &[("tenant", tenant), ("key", key)])) { (name(key)) } }
 }
 
 /// A link to the keys of a tenant, or of its endpoint if that is not empty.
-pub(super) fn keys_link(tenant: &str, endpoint: &str, text: impl Render) -> Markup {
+pub(super) fn keys_link(tenant: &str, endpoint: &str, text: impl ToHtml) -> Html {
     let params: Vec<_> =
         [("tenant", tenant), ("endpoint", endpoint)].into_iter().filter(|(_, value)| !value.is_empty()).collect();
     html! { a href=(link("keys", &params)) { (text) } }
 }
 
 /// A link to the page of an endpoint.
-pub(super) fn endpoint_link(tenant: &str, endpoint: &str) -> Markup {
+pub(super) fn endpoint_link(tenant: &str, endpoint: &str) -> Html {
     html! { a href=(link("endpoints", &[("tenant", tenant), ("endpoint", endpoint)])) { (name(endpoint)) } }
 }
 
 /// A link to a runbook, by its file name without the extension.
-pub(super) fn runbook_link(runbook: &str, text: impl Render) -> Markup {
+pub(super) fn runbook_link(runbook: &str, text: impl ToHtml) -> Html {
     html! { a href=(link(&format!("runbooks/{runbook}"), &[])) { (text) } }
 }
 
@@ -83,7 +83,7 @@ pub(super) fn sentence(message: &str) -> String {
 }
 
 /// A moment in UTC. The script adds the local time.
-pub(super) fn time(unix_ms: u64) -> Markup {
+pub(super) fn time(unix_ms: u64) -> Html {
     let at = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
     html! {
         time datetime=(at.format("%Y-%m-%dT%H:%M:%SZ")) { span { (at.format("%Y-%m-%d")) } " " span { (at.format("%H:%M:%S UTC")) } }
@@ -91,12 +91,12 @@ pub(super) fn time(unix_ms: u64) -> Markup {
 }
 
 /// A cell with plain text.
-pub(super) fn cell(text: impl Render) -> Markup {
+pub(super) fn cell(text: impl ToHtml) -> Html {
     html! { (text) }
 }
 
 /// A cell with a count.
-pub(super) fn count(number: u64) -> Markup {
+pub(super) fn count(number: u64) -> Html {
     cell(humanize::count(number))
 }
 
@@ -106,7 +106,7 @@ pub(super) fn fencing(token: Option<v1::FencingToken>) -> String {
 }
 
 /// The state of a key, and what it means for a retry.
-pub(super) fn key_state(state: v1::KeyState) -> (Markup, &'static str) {
+pub(super) fn key_state(state: v1::KeyState) -> (Html, &'static str) {
     let (level, word, meaning) = match state {
         v1::KeyState::Completed => (Level::Good, "completed", "It ran. Every retry gets the stored response."),
         v1::KeyState::Held => (Level::Neutral, "in progress", "An attempt is running. Retries wait for its outcome."),
@@ -137,15 +137,19 @@ pub(super) enum Column {
 /// A table, or the sentence `if_empty`. On a narrow screen each row is a card, with the heads before the cells.
 pub(super) fn table<const N: usize>(
     columns: [Column; N],
-    rows: impl IntoIterator<Item = [Markup; N]>,
+    rows: impl IntoIterator<Item = [Html; N]>,
     if_empty: &str,
-) -> Markup {
+) -> Html {
     grid(&columns, &rows.into_iter().map(Vec::from).collect::<Vec<_>>(), if_empty)
 }
 
+pub(super) fn is_empty(part: &Html) -> bool {
+    part.clone().into_string().is_empty()
+}
+
 /// As [`table`], for columns whose number is not known to the compiler.
-pub(super) fn grid(columns: &[Column], rows: &[Vec<Markup>], if_empty: &str) -> Markup {
-    let is_used = |at: usize| rows.iter().any(|row| row.get(at).is_some_and(|cell| !cell.0.is_empty()));
+pub(super) fn grid(columns: &[Column], rows: &[Vec<Html>], if_empty: &str) -> Html {
+    let is_used = |at: usize| rows.iter().any(|row| row.get(at).is_some_and(|cell| !is_empty(cell)));
     let heads = columns.iter().enumerate().map(|(at, column)| match column {
         Column::Text(head) => Some((*head, None)),
         Column::Number(head) => Some((*head, Some("number"))),
@@ -171,10 +175,10 @@ pub(super) fn grid(columns: &[Column], rows: &[Vec<Markup>], if_empty: &str) -> 
 }
 
 /// Names with their values. Empty values are left out.
-pub(super) fn facts(pairs: impl IntoIterator<Item = (&'static str, Markup)>) -> Markup {
+pub(super) fn facts(pairs: impl IntoIterator<Item = (&'static str, Html)>) -> Html {
     html! {
         dl.facts {
-            @for (name, value) in pairs.into_iter().filter(|(_, value)| !value.0.is_empty()) { div { dt { (name) } dd { (value) } } }
+            @for (name, value) in pairs.into_iter().filter(|(_, value)| !is_empty(value)) { div { dt { (name) } dd { (value) } } }
         }
     }
 }

@@ -112,7 +112,7 @@ fn check_methods(names: &[String]) -> Result<(), String> {
 /// Returns true for a host name or an address without a port.
 fn is_host(host: &str) -> bool {
     let is_name = |text: &str| {
-        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || [b'.', b'-', b'_'].contains(&byte))
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
     };
     let address = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     is_name(host) || address.is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok())

@@ -12,8 +12,6 @@
 //!   encoding.
 //! * [`system`]: regions and the global group together: P1, P2, P3 and P5.
 
-#![expect(clippy::indexing_slicing, reason = "an index out of bounds is a bug in the test, which has to panic")]
-
 mod history;
 mod invariants;
 mod merging;

@@ -7,7 +7,6 @@
 //!
 //! [`registration`] is a second model, of how an untagged key gets its home. `search` runs the checker on both, and
 //! `product` has what they need to call the functions of the product.
-#![expect(clippy::indexing_slicing, reason = "an index out of bounds is a bug in the model, which has to panic")]
 
 mod choices;
 mod global;

@@ -57,20 +57,20 @@ pub(crate) async fn report_cause(grant: &Grant, cause: &str, grace: Duration) {
     }
 }
 
-async fn keep_alive(grant: &Grant, until: Moment) -> std::convert::Infallible {
+async fn keep_alive(grant: &Grant, until: Moment) -> ! {
     let lease = grant.lease();
     loop {
         // Extends the lease when a third of it has passed, which leaves time for two more tries and a slow response.
         tokio::time::sleep(grant.remaining().saturating_sub(lease.mul_f64(2.0 / 3.0))).await;
         if Moment::now() >= until {
             Box::pin(report_cause(grant, "timeout", Duration::ZERO)).await;
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         match grant.extend(lease).await {
             Ok(UpdateOutcome::Done) => {}
             // The grant is stale: the key may have been granted again. The running work cannot be aborted safely, so it
             // continues, and its outcome is still reported to the store.
-            Ok(UpdateOutcome::Stale(_)) => return std::future::pending().await,
+            Ok(UpdateOutcome::Stale(_)) => std::future::pending::<!>().await,
             Err(_) => {
                 let left = grant.remaining();
                 let left = if left.is_zero() { lease } else { left };

@@ -38,16 +38,14 @@ pub(in crate::serving::api) async fn apply(
     let sources: Vec<PolicySource> =
         sources.into_iter().map(|source| PolicySource { name: source.name, text: source.text }).collect();
     let now_unix_ms = clock::wall_unix_ms();
-    let (sources, set, policies) = on_blocking_thread(move || {
-        let set = parse_policies(&sources, now_unix_ms)?;
-        let policies = summaries(&set);
-        Ok((sources, set, policies))
+    let (mut sources, policies) = on_blocking_thread(move || {
+        let policies = summaries(&parse_policies(&sources, now_unix_ms)?);
+        Ok((sources, policies))
     })
     .await?;
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
     let (config, unnamed) = (region.cluster_config(), region.config().unnamed_severity());
-    let mut sources = sources;
     // If the files were compared with another revision, the proposal is refused for that reason.
     if config.revision() == expected_revision {
         let removed: Vec<PolicyName> =

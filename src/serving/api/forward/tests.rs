@@ -21,7 +21,6 @@ use crate::region::fixture::{
 use crate::router::admin_calls::{AcceptClockCall, RotateCall};
 use crate::router::call::Call;
 use crate::router::proto_convert;
-use crate::rules::cluster_config::{ConfigChange, ConfigCommand};
 use crate::rules::reservation::record::Checkpoint;
 
 /// Returns the answers to calls on one stream.

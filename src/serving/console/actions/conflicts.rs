@@ -2,7 +2,7 @@
 
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Done, Form, Signer, audited, choice, invalid};
 use crate::rules::cluster_config::audit::AuditAction;
@@ -21,7 +21,7 @@ pub(super) async fn open_conflict(visit: &Visit<'_>) -> Result<v1::Conflict, Ref
 }
 
 /// The parts that both forms have. `seen` ends with the worker.
-fn form(conflict: &v1::Conflict, consequence: Markup) -> Form {
+fn form(conflict: &v1::Conflict, consequence: Html) -> Form {
     let v1::Conflict { id, tenant, key, endpoint, ran, answer, worker, .. } = conflict;
     let statuses = |responses: &[v1::Envelope]| listed(responses.iter().map(|response| response.status));
     let second = html! {

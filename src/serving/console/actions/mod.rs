@@ -12,7 +12,7 @@ mod stored_data;
 
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(super) use self::resolve_all::LastRun;
 use super::layout::{Page, Refusal};
@@ -57,13 +57,13 @@ const ACTIONS: [(Action, &str, &str); 9] = [
 struct Form {
     title: String,
     /// What holds now, and what will happen.
-    explanation: Markup,
+    explanation: Html,
     /// The parameters that name the subject.
     subject: &'static [&'static str],
     /// The state of the subject, as a text that changes when the explanation does.
     seen: String,
     /// Inputs besides name and reason.
-    fields: Markup,
+    fields: Html,
     /// The word that has to be typed, if the action cannot be undone.
     confirmation: Option<&'static str>,
     button: &'static str,
@@ -83,11 +83,11 @@ struct Signer {
 /// The result of an action.
 struct Done {
     status: StatusCode,
-    body: Markup,
+    body: Html,
 }
 
 impl Done {
-    fn success(text: impl maud::Render) -> Self {
+    fn success(text: impl maud::ToHtml) -> Self {
         Self { status: StatusCode::OK, body: notice(Level::Good, text) }
     }
 }
@@ -185,7 +185,7 @@ impl Form {
         Ok(Signer { name, signature })
     }
 
-    fn render(&self, visit: &Visit<'_>, path: &str, section: &str) -> Markup {
+    fn render(&self, visit: &Visit<'_>, path: &str, section: &str) -> Html {
         let params = &visit.params;
         html! {
             div.explanation { (self.explanation) }
@@ -220,7 +220,7 @@ fn way_back(visit: &Visit<'_>, section: &str) -> String {
 }
 
 /// One of several choices, none of which is preselected.
-fn choice(visit: &Visit<'_>, name: &str, value: &str, text: impl maud::Render) -> Markup {
+fn choice(visit: &Visit<'_>, name: &str, value: &str, text: impl maud::ToHtml) -> Html {
     html! {
         label.choice { input type="radio" name=(name) value=(value) required checked[visit.params.get(name) == value]; span { (text) } }
     }
@@ -241,7 +241,7 @@ async fn audited(visit: &Visit<'_>, signer: &Signer, (action, target): (AuditAct
     let mut done = Done::success(text);
     if let Err(error) = audit(visit, signer, action, target).await {
         tracing::warn!(%error, action = action.as_str(), "cannot write an action of the console to the audit log");
-        done.body.0.push_str(&notice(Level::Warning, format!("The audit log may lack it: {error}.")).0);
+        done.body = html! { (done.body) (notice(Level::Warning, format!("The audit log may lack it: {error}."))) };
     }
     done
 }

@@ -6,7 +6,7 @@ use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::resolve_request::Verdict;
 use holdfast_client::proto::v1::resolve_response::Outcome;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Done, Form, Signer, choice, invalid};
 use crate::base::humanize::shell_word;
@@ -114,8 +114,8 @@ pub(super) fn verdict_fields<'a>(
     visit: &Visit<'_>,
     keys: usize,
     endpoints: impl Iterator<Item = (&'a str, &'a str)>,
-    doubt: Option<Markup>,
-) -> Markup {
+    doubt: Option<Html>,
+) -> Html {
     let filters: Vec<_> = endpoints.filter_map(|(tenant, endpoint)| response_filter(visit, tenant, endpoint)).collect();
     // A field that the operator has emptied stays empty when the form comes back.
     let or = |name, default| visit.params.all(name).next().unwrap_or(default);
@@ -242,7 +242,7 @@ struct KeyResult {
     status: StatusCode,
     /// The call got no outcome, so the key may be resolved all the same.
     is_unknown: bool,
-    text: Markup,
+    text: Html,
 }
 
 impl KeyResult {
@@ -290,7 +290,7 @@ impl KeyResult {
     }
 }
 
-fn summary(results: &[KeyResult]) -> Markup {
+fn summary(results: &[KeyResult]) -> Html {
     let resolved = results.iter().filter(|result| result.status == StatusCode::OK).count();
     let (unknown, all) = (results.iter().filter(|result| result.is_unknown).count(), counted(results.len(), "key"));
     match unknown {
@@ -309,7 +309,7 @@ mod tests {
     fn a_call_without_an_outcome_is_not_shown_as_failed() {
         let shown = |failure: Failure| {
             let result = KeyResult::of(Err(failure.into()), &v1::ResolveRequest::default(), None, false);
-            format!("{} {}", result.text.0, summary(std::slice::from_ref(&result)).0)
+            html! { (result.text) " " (summary(std::slice::from_ref(&result))) }.into_string()
         };
         let unknown = shown(Cause::NotReplicated.indefinite());
         assert!(!unknown.contains("failed") && unknown.contains("at least 0 of 1 key: 1 more may"), "{unknown}");

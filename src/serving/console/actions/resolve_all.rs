@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Done, Form, Signer, invalid, resolve};
 use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, SelectedKey};
@@ -112,8 +112,8 @@ fn started() -> Done {
 
 impl LastRun {
     /// How far the run is, or how it has ended. Empty if there was none.
-    pub(in crate::serving::console) fn report(&self) -> Markup {
-        let Some(run) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return Markup::default() };
+    pub(in crate::serving::console) fn report(&self) -> Html {
+        let Some(run) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return Html::default() };
         let (progress, request) = (bulk_verdict::lock(&run.progress).clone(), &run.template);
         let (level, end) = match &progress.stopped {
             Some(why) => (Level::Urgent, format!(". The run has stopped, and can be repeated. {}", sentence(why))),

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::conflicts::open_conflict;
 use super::{Done, Form, Signer, audit};
@@ -15,7 +15,7 @@ use crate::serving::api::error::ApiError;
 use crate::serving::console::layout::Refusal;
 use crate::serving::console::pages::lookup;
 use crate::serving::console::visit::Visit;
-use crate::serving::console::widgets::{facts, name, time};
+use crate::serving::console::widgets::{facts, is_empty, name, time};
 
 pub(super) fn form(visit: &Visit<'_>) -> Form {
     let (tenant, key, id) = (visit.params.get("tenant"), visit.params.get("key"), visit.params.get("id"));
@@ -54,7 +54,7 @@ pub(super) async fn show(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refu
         (format!("conflict {}", conflict.id), body)
     };
     audit(visit, &signer, AuditAction::ShowResponse, target).await?;
-    let body = if body.0.is_empty() {
+    let body = if is_empty(&body) {
         html! { p.empty { "Nothing is stored." } }
     } else {
         body
@@ -62,7 +62,7 @@ pub(super) async fn show(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refu
     Ok(Done { status: StatusCode::OK, body })
 }
 
-fn response(title: &str, envelope: &v1::Envelope) -> Markup {
+fn response(title: &str, envelope: &v1::Envelope) -> Html {
     html! {
         h2 { (title) }
         pre {
@@ -73,7 +73,7 @@ fn response(title: &str, envelope: &v1::Envelope) -> Markup {
     }
 }
 
-fn data(bytes: &[u8]) -> Markup {
+fn data(bytes: &[u8]) -> Html {
     let is_printable = |text: &&str| text.chars().all(|character| !character.is_control() || character.is_whitespace());
     html! {
         @match std::str::from_utf8(bytes).ok().filter(is_printable) {

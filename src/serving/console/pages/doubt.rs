@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::todo::selection_value;
 use crate::base::ids::PartitionId;
@@ -18,7 +18,7 @@ use crate::serving::console::widgets::{
 };
 
 /// The oldest keys on the first page of each partition. Empty if no key can be in doubt.
-pub(super) async fn section(visit: &Visit<'_>) -> Markup {
+pub(super) async fn section(visit: &Visit<'_>) -> Html {
     let until = default_deadline();
     let partitions = (0..visit.region.partition_count().get().get()).map(PartitionId);
     let pages = join_all(partitions.map(|partition| visit.region.key_queries().in_doubt(partition, None, until))).await;
@@ -70,7 +70,7 @@ pub(in crate::serving::console) async fn among(visit: &Visit<'_>, wanted: &[(&st
 }
 
 /// What it means that a key is in doubt.
-pub(super) fn verdict(listed: &KeyInDoubt) -> Markup {
+pub(super) fn verdict(listed: &KeyInDoubt) -> Html {
     html! {
         p.verdict {
             (badge(Level::Urgent, "in doubt")) " Region " (name(listed.grant.region.as_str()))
@@ -82,12 +82,12 @@ pub(super) fn verdict(listed: &KeyInDoubt) -> Markup {
 }
 
 /// What is known of a key in doubt whose record cannot be read.
-pub(super) fn details(visit: &Visit<'_>, listed: &KeyInDoubt) -> Markup {
+pub(super) fn details(visit: &Visit<'_>, listed: &KeyInDoubt) -> Html {
     let [_, endpoint, _, seen, action] = row(visit, listed);
     facts([("Endpoint", endpoint), ("Seen", seen), ("Action", action)])
 }
 
-fn row(visit: &Visit<'_>, listed: &KeyInDoubt) -> [Markup; 5] {
+fn row(visit: &Visit<'_>, listed: &KeyInDoubt) -> [Html; 5] {
     let tenant = listed.key.tenant.as_str();
     let key = listed.key.key.as_str();
     let grant = &listed.grant;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::humanize::{self, shell_word};
 use crate::base::ids::{EndpointName, TenantId};
@@ -104,7 +104,7 @@ async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
     Ok(Page { body, ..Page::of_section("endpoints", question, command, visit.sample.clients_at_unix_ms) })
 }
 
-fn version(client: &Client) -> Markup {
+fn version(client: &Client) -> Html {
     let version = &client.counts.client_version;
     if version.is_empty() { cell("A client without a version") } else { name(version) }
 }
@@ -153,7 +153,7 @@ fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Res
 }
 
 /// A contract in words.
-fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
+fn promise(contract: &Contract) -> [(&'static str, Html); 8] {
     let field = |value: String, meaning: &str| html! { code { (value) } ": " (meaning) };
     let stage = match contract.stage {
         Stage::Off => "Requests are not protected.",

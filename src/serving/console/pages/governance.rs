@@ -3,7 +3,7 @@
 
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::humanize::shell_word;
 use crate::reports::governance::Document;
@@ -91,7 +91,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     })
 }
 
-fn controls(visit: &Visit<'_>, current: &Report, filters: &[(&str, &str)]) -> Markup {
+fn controls(visit: &Visit<'_>, current: &Report, filters: &[(&str, &str)]) -> Html {
     let scope = SCOPE.iter().map(|name| (*name, visit.params.get(name))).filter(|(_, value)| !value.is_empty());
     html! {
         nav.tabs aria-label="Reports" {
@@ -116,7 +116,7 @@ fn controls(visit: &Visit<'_>, current: &Report, filters: &[(&str, &str)]) -> Ma
     }
 }
 
-fn body(visit: &Visit<'_>, document: &Document) -> Markup {
+fn body(visit: &Visit<'_>, document: &Document) -> Html {
     html! {
         div.explanation { @for note in &document.notes { p { (user(note)) } } }
         p.links {
@@ -128,14 +128,14 @@ fn body(visit: &Visit<'_>, document: &Document) -> Markup {
     }
 }
 
-fn section(visit: &Visit<'_>, table: &Table) -> Markup {
+fn section(visit: &Visit<'_>, table: &Table) -> Html {
     let (rows, pager) = visit.window(&format!("from_{}", table.id), &table.rows);
     let columns = table.columns.iter().enumerate().map(|(at, column)| match table.has_numbers_in(at) {
         true => Column::Number(column.title),
         false => Column::Optional(column.title),
     });
     let cells = |row: &Vec<Cell>| table.columns.iter().zip(row).map(|(column, value)| cell(column.id, value)).collect();
-    let rows: Vec<Vec<Markup>> = rows.iter().map(cells).collect();
+    let rows: Vec<Vec<Html>> = rows.iter().map(cells).collect();
     let csv = format!("{}&table={}", visit.link_with("download", "csv"), table.id);
     html! {
         h2 { (table.title) }
@@ -148,7 +148,7 @@ fn section(visit: &Visit<'_>, table: &Table) -> Markup {
     }
 }
 
-fn cell(column: &str, cell: &Cell) -> Markup {
+fn cell(column: &str, cell: &Cell) -> Html {
     match cell {
         Cell::Text(text) if matches!(column, "tenant" | "endpoint" | "client_version") => name(text),
         Cell::Text(text) if text.len() <= WORD_BYTES && text.bytes().all(|byte| byte.is_ascii_graphic()) => {

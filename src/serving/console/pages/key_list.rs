@@ -2,7 +2,7 @@
 
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::selection_value;
 use crate::base::humanize::{self, shell_word};
@@ -25,7 +25,7 @@ const FILTERS: [(&str, &str, &str); 4] = [
 ];
 
 /// The fields of the form that select keys.
-pub(super) fn filters(visit: &Visit<'_>) -> Markup {
+pub(super) fn filters(visit: &Visit<'_>) -> Html {
     html! {
         label {
             "State"
@@ -74,7 +74,7 @@ pub(in crate::serving::console) fn filter(visit: &Visit<'_>) -> Result<v1::ListK
 }
 
 /// One page of a tenant's keys.
-pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Markup, Refusal> {
+pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusal> {
     let (wanted, after) = (visit.params.get("state"), visit.params.get("after"));
     if !wanted.is_empty() && !LISTED_STATES.contains(&wanted) {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "There is no such state. Choose one from the list."));
@@ -128,7 +128,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Markup, Refu
 }
 
 /// The tenants to choose from.
-pub(super) async fn tenants(visit: &Visit<'_>) -> Result<Markup, Refusal> {
+pub(super) async fn tenants(visit: &Visit<'_>) -> Result<Html, Refusal> {
     let usages = Vec::from_iter(visit.read(|region| Ok(region.usage().by_tenant())).await?);
     let (usages, pager) = visit.window("from", &usages);
     let rows = usages.iter().map(|(tenant, usage)| {

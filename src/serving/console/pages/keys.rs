@@ -4,7 +4,7 @@
 use holdfast_client::http::is_outcome_mark;
 use holdfast_client::proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{doubt, key_list, selection_value};
 use crate::base::clock;
@@ -117,7 +117,7 @@ pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str 
 }
 
 /// Names the likely reason why a key has no record.
-async fn absent(visit: &Visit<'_>, tenant: &str, scope: &str) -> Markup {
+async fn absent(visit: &Visit<'_>, tenant: &str, scope: &str) -> Html {
     let usages = visit.read(|region| Ok(region.usage().by_tenant())).await.unwrap_or_default();
     let (state, meaning) = key_state(v1::KeyState::Absent);
     html! {
@@ -134,8 +134,8 @@ async fn absent(visit: &Visit<'_>, tenant: &str, scope: &str) -> Markup {
     }
 }
 
-fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResponse, is_in_doubt: bool) -> Markup {
-    let Some(record) = &found.record else { return Markup::default() };
+fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResponse, is_in_doubt: bool) -> Html {
+    let Some(record) = &found.record else { return Html::default() };
     let verdict = html! {
         p.verdict {
             (key_state(record.state()).0) " " (meaning(record))

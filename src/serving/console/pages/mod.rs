@@ -46,7 +46,7 @@ pub(super) async fn respond(visit: &Visit<'_>, path: &str) -> Result<Page, Refus
 }
 
 /// Says whose stored keys a page counts, in a cluster of several regions.
-fn stored_here(visit: &Visit<'_>) -> maud::Markup {
+fn stored_here(visit: &Visit<'_>) -> maud::Html {
     maud::html! {
         @if !visit.region.is_single_region() {
             p.hint { "Stored keys and their size are those of region " (visit.region.name()) ". Each region counts the keys that it has granted." }

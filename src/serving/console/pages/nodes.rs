@@ -1,6 +1,6 @@
 //! Nodes: which ones answer, lead and are behind, and how long their disks last.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::humanize;
 use crate::serving::console::layout::Page;
@@ -50,7 +50,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
     Page { body, ..Page::of_section("nodes", question, "holdfast ctl members".to_owned(), sample.at_unix_ms) }
 }
 
-fn row(visit: &Visit<'_>, sampled: &SampledNode) -> [Markup; 9] {
+fn row(visit: &Visit<'_>, sampled: &SampledNode) -> [Html; 9] {
     let (node, unknown) = (&sampled.node, || html! { span.hint { "not known" } });
     let has_role = |role: &'static str| sampled.groups().filter(move |group| group.role == role).count();
     let state = match &sampled.contact {
@@ -66,7 +66,7 @@ fn row(visit: &Visit<'_>, sampled: &SampledNode) -> [Markup; 9] {
     let (leads, partitions) = (has_role("leader"), sampled.groups().count());
     let leads_all = partitions > 0 && leads == partitions;
     let may_lead = node.region == visit.region.name().as_str() && has_role("follower") > 0;
-    let of_status = |show: &dyn Fn(&holdfast_client::proto::v1::StatusResponse) -> Markup| {
+    let of_status = |show: &dyn Fn(&holdfast_client::proto::v1::StatusResponse) -> Html| {
         sampled.status().map_or_else(unknown, show)
     };
     [
@@ -89,7 +89,7 @@ fn row(visit: &Visit<'_>, sampled: &SampledNode) -> [Markup; 9] {
     ]
 }
 
-fn disk_lasts(visit: &Visit<'_>, sampled: &SampledNode) -> Option<Markup> {
+fn disk_lasts(visit: &Visit<'_>, sampled: &SampledNode) -> Option<Html> {
     let room = sampled.status()?.free_disk_bytes.saturating_sub(sampled.report()?.min_free_disk_bytes);
     if room == 0 {
         return Some(badge(Level::Urgent, "full"));

@@ -1,6 +1,6 @@
 //! Now: the findings, and the calls of the last hour.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::humanize;
 use crate::reports::health::{Judgement, NewKeys};
@@ -45,7 +45,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
 }
 
 /// What a new key gets at this node, and what further loss the cluster would survive.
-pub(super) fn verdicts(health: &Judgement) -> Markup {
+pub(super) fn verdicts(health: &Judgement) -> Html {
     html! {
         p.hint {
             "New keys at this node: " strong { (health.new_keys.name()) } ". "
@@ -54,7 +54,7 @@ pub(super) fn verdicts(health: &Judgement) -> Markup {
     }
 }
 
-fn finding_item(finding: &LinkedFinding) -> Markup {
+fn finding_item(finding: &LinkedFinding) -> Html {
     let LinkedFinding { kind, summary, advice, page } = finding;
     let level = if kind.is_urgent { Level::Urgent } else { Level::Warning };
     html! {
@@ -71,7 +71,7 @@ fn finding_item(finding: &LinkedFinding) -> Markup {
     }
 }
 
-fn calls(points: &[Point]) -> Markup {
+fn calls(points: &[Point]) -> Html {
     let group = points.len().div_ceil(MAX_VALUES).max(1);
     let groups: Vec<&[Point]> = points.rchunks(group).rev().collect();
     let slots = groups.len().max(MINUTE + 1);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::sync::Mutex;
 
 use crate::base::humanize;
@@ -115,14 +115,14 @@ fn parsed(region: &Region, revision: u32) -> Result<Option<PolicySet>, Failure> 
     }))
 }
 
-fn targets(all: &[Target]) -> Markup {
+fn targets(all: &[Target]) -> Html {
     html! {
         @for target in all.iter().take(MAX_TARGETS) { div { (name(&target.to_string())) } }
         @if all.len() > MAX_TARGETS { div.hint { "and " (all.len() - MAX_TARGETS) " more" } }
     }
 }
 
-fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
+fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Html {
     let all: Vec<_> = set.policies().iter().collect();
     let (shown, pager) = visit.window("from", &all);
     let rows = shown.iter().map(|(policy_name, policy)| {
@@ -155,7 +155,7 @@ fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
 }
 
 /// Whether requests get a policy.
-fn requests(in_force: &PoliciesInForce, policy: &PolicyName) -> Markup {
+fn requests(in_force: &PoliciesInForce, policy: &PolicyName) -> Html {
     let (misses, unused) = (in_force.misses(policy), in_force.unused_endpoints(policy));
     html! {
         @match (misses.first(), in_force.is_applied(policy)) {
@@ -171,7 +171,7 @@ fn requests(in_force: &PoliciesInForce, policy: &PolicyName) -> Markup {
     }
 }
 
-fn findings(visit: &Visit<'_>, all: &[lint::Finding]) -> Markup {
+fn findings(visit: &Visit<'_>, all: &[lint::Finding]) -> Html {
     let (shown, pager) = visit.window("lint", all);
     let rows = shown.iter().map(|finding| {
         let level = match finding.code.level() {
@@ -189,7 +189,7 @@ fn findings(visit: &Visit<'_>, all: &[lint::Finding]) -> Markup {
     html! { (table([Text("Level"), Text("Policy"), Optional("Field"), Text("Finding")], rows, "The lint finds nothing.")) (pager) }
 }
 
-fn changes(visit: &Visit<'_>, all: &[Change]) -> Markup {
+fn changes(visit: &Visit<'_>, all: &[Change]) -> Html {
     let (shown, pager) = visit.window("changes", all);
     let policy = |policy: &Option<PolicyName>| {
         policy.as_ref().map_or_else(|| cell("the defaults"), |policy| name(policy.as_str()))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_client::proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::humanize;
 use crate::reports::health::RegionCondition;
@@ -48,8 +48,8 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
 }
 
 /// What the loss of a region would mean for new untagged keys.
-fn exposure(exposure: Option<v1::Exposure>) -> Markup {
-    let Some(exposure) = exposure else { return Markup::default() };
+fn exposure(exposure: Option<v1::Exposure>) -> Html {
+    let Some(exposure) = exposure else { return Html::default() };
     let without_home = exposure.tenants_without_home.then(|| "all tenants without a home".to_owned());
     let tenants: Vec<_> = without_home.into_iter().chain(exposure.tenants).collect();
     let endpoints: Vec<_> = exposure.critical_endpoints.into_iter().map(|exposed| exposed.endpoint).collect();
@@ -74,7 +74,7 @@ pub(in crate::serving::console) fn acting_regions(acting: impl IntoIterator<Item
     }
 }
 
-fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
+fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Html; 5] {
     let nodes: Vec<_> = sample.nodes.iter().filter(|sampled| sampled.node.region == region.name).collect();
     let running = nodes.iter().filter(|node| !node.is_down()).count();
     let fault = sample.health.regions.get(&region.name).filter(|condition| **condition != RegionCondition::Answers);
@@ -111,7 +111,7 @@ fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
     [html! { strong { (region.name) } }, state, html! { (running) " of " (nodes.len()) }, cell(homes), at_risk]
 }
 
-fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [Markup; 5] {
+fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [Html; 5] {
     let epochs = || partitions.iter().map(|status| status.epoch);
     let (lowest, highest) = (epochs().min().unwrap_or_default(), epochs().max().unwrap_or_default());
     // The last end of an epoch, by its region and whether that was declared lost.

@@ -1,6 +1,6 @@
 //! The runbooks of `docs/operations`. They are in the program, because a tunnel to a node may be all that works.
 
-use maud::{PreEscaped, html};
+use maud::{Html, html};
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
 use crate::serving::console::layout::Page;
@@ -27,7 +27,7 @@ pub(in crate::serving::console) fn text(name: &str) -> Option<&'static str> {
 pub(super) fn page(name: &str) -> Option<Page> {
     let (title, markdown) = text(name)?.strip_prefix("# ")?.split_once('\n')?;
     let body = html! {
-        article { (PreEscaped(to_html(markdown))) }
+        article { (Html::from_already_escaped(to_html(markdown))) }
         p.hint { "From " code { "docs/operations/" (name) ".md" } ". " a href="README" { "All runbooks" } }
     };
     Some(Page { title: title.to_owned(), body, ..Page::default() })

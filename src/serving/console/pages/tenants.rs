@@ -1,6 +1,6 @@
 //! Tenants: what each stores, the one that is nearest to a quota first.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::humanize;
 use crate::serving::api::node_report::quota_share;
@@ -30,7 +30,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let (tenants, pager) = visit.window("from", &tenants);
     let rows = tenants.iter().map(|(id, usage, tenant, share)| {
         let limits = tenant.map(|tenant| tenant.limits).unwrap_or_default();
-        let of = |used: Markup, most: Option<u64>, format: fn(u64) -> String| html! { (used) @if let Some(most) = most { div.hint { "of " (format(most)) } } };
+        let of = |used: Html, most: Option<u64>, format: fn(u64) -> String| html! { (used) @if let Some(most) = most { div.hint { "of " (format(most)) } } };
         [
             html! {
                 a href=(link("endpoints", &[("tenant", id.as_str())])) { (name(id.as_str())) }
@@ -54,7 +54,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     Ok(Page { body, ..Page::of_section("tenants", "Which tenant is near a quota?", command, visit.now_unix_ms) })
 }
 
-fn quota(share: Option<(f64, Option<&str>)>) -> Markup {
+fn quota(share: Option<(f64, Option<&str>)>) -> Html {
     let Some((share, other_region)) = share else { return html! { span.hint { "none" } } };
     let (level, word) = match share {
         1.0.. => (Level::Urgent, "full"),

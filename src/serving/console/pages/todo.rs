@@ -1,7 +1,7 @@
 //! To do: keys in doubt, unknown outcomes and open conflicts, oldest first.
 
 use holdfast_client::proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::{humanize, limits};
 use crate::serving::api::conflicts;
@@ -14,11 +14,12 @@ use crate::serving::console::widgets::{
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
-    let mut body = super::doubt::section(visit).await;
-    body.0.push_str(&unknown_outcomes(visit).0);
+    let doubt = super::doubt::section(visit).await;
+    let mut body = html! { (doubt) (unknown_outcomes(visit)) };
     if !visit.region.is_single_region() {
         command.push_str("; holdfast ctl conflicts");
-        body.0.push_str(&open_conflicts(visit).await?.0);
+        let conflicts = open_conflicts(visit).await?;
+        body = html! { (body) (conflicts) };
     }
     Ok(Page { body, ..Page::of_section("todo", "Which requests wait for a decision?", command, visit.now_unix_ms) })
 }
@@ -36,13 +37,13 @@ pub(in crate::serving::console) fn selection_value(
 }
 
 /// A moment, and how long ago it was, in steps that do not change the page at every refresh.
-fn since(visit: &Visit<'_>, unix_ms: u64) -> Markup {
+fn since(visit: &Visit<'_>, unix_ms: u64) -> Html {
     let age_ms = visit.now_unix_ms.saturating_sub(unix_ms);
     html! { @if age_ms < 120_000 { "just now" } @else { (duration(age_ms)) " ago" } div.hint { (time(unix_ms)) } }
 }
 
 /// The held keys of each endpoint, from counts that the node keeps as it applies them.
-fn unknown_outcomes(visit: &Visit<'_>) -> Markup {
+fn unknown_outcomes(visit: &Visit<'_>) -> Html {
     let held = visit.region.key_queries().held();
     let total: u64 = held.iter().map(|one| one.keys).sum();
     let (shown, pager) = visit.window("from", &held);
@@ -70,7 +71,7 @@ fn unknown_outcomes(visit: &Visit<'_>) -> Markup {
     }
 }
 
-async fn open_conflicts(visit: &Visit<'_>) -> Result<Markup, Refusal> {
+async fn open_conflicts(visit: &Visit<'_>) -> Result<Html, Refusal> {
     let after = visit.params.get("after").to_owned();
     let mut open = visit.read(move |region| conflicts::oldest(region, &after, limits::CONSOLE_ROWS + 1)).await?;
     let has_more = open.len() > limits::CONSOLE_ROWS;

@@ -116,7 +116,7 @@ fn status(line: &[u8]) -> Option<StatusCode> {
 }
 
 fn defect(line: &[u8]) -> Option<Defect> {
-    const BLANKS: [u8; 2] = [b' ', b'\t'];
+    const BLANKS: [u8; 2] = *b" \t";
     if line.first().is_some_and(|byte| BLANKS.contains(byte)) {
         return Some(Defect::Folded);
     }

@@ -1,7 +1,5 @@
 //! Includes the invariants of the global group from `tests/core/multi_region`.
 
-#![expect(clippy::indexing_slicing, reason = "an index out of bounds is a bug in the test, which has to panic")]
-
 #[path = "../../../core/multi_region/history.rs"]
 pub(crate) mod history;
 #[path = "../../../core/multi_region/invariants.rs"]

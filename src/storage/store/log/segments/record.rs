@@ -88,7 +88,7 @@ pub(super) fn corrections(position: usize, sector: &[u8; SECTOR_BYTES]) -> Vec<[
 
 /// Sets the checksums of sectors that begin at a position of their file.
 pub(super) fn set_checksums(first: usize, sectors: &mut [u8]) {
-    for (position, sector) in (first..).zip(sectors.chunks_exact_mut(SECTOR_BYTES)) {
+    for (position, sector) in (first..).zip(sectors.as_chunks_mut::<SECTOR_BYTES>().0) {
         let (mut sum, rest) = sector.split_at_mut(size_of::<u32>());
         sum.put_u32(checksum(position, rest));
     }
