@@ -426,13 +426,13 @@ fn port_after(output: &str, before: &str) -> Option<u16> {
     rest.get(..end)?.parse().ok()
 }
 
-/// The binary under test: the one that was built beside the current executable.
+/// The binary under test: the one of the build that the current executable belongs to. Cargo keeps tests some folders below it.
 ///
 /// # Errors
 /// If there is none.
 pub fn binary() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let beside = own.ancestors().skip(1).take(2).map(|folder| folder.join("holdfast")).find(|path| path.is_file());
+    let beside = own.ancestors().skip(1).take(5).map(|folder| folder.join("holdfast")).find(|path| path.is_file());
     beside.with_context(|| format!("no `holdfast` beside {}: build it with the same command", own.display()))
 }
 

@@ -113,6 +113,9 @@ impl Fixture {
             group.propose(open_operation()).await.unwrap();
         }
         let first = fixture.region.group(PartitionId(0)).unwrap();
+        let kind = cluster_config::ConfigChange::SetVersion(ClusterVersion::NEWEST);
+        let set = cluster_config::ConfigCommand { signature: cluster_config::Signature::default(), kind };
+        first.propose(LogOperation::Config(Box::new(set))).await.unwrap();
         first.propose(LogOperation::RotateClusterKey { key_id: 1, secret: [7; 32], signature: None }).await.unwrap();
         fixture.wait_until_serving().await
     }

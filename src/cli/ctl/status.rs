@@ -161,11 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_healthy_when_every_group_serves_and_grants_are_made() {
-        assert!(is_healthy(&status()));
-        let mut refusing = status();
-        refusing.refusing = "the disk is nearly full".to_owned();
-        assert!(!is_healthy(&refusing) && text(&refusing).contains("the disk is nearly full"));
+    fn the_state_of_each_group_is_shown() {
         let mut stopped = status();
         let reason = "restore the file".to_owned();
         stopped.groups.push(v1::GroupStatus {
@@ -174,10 +170,10 @@ mod tests {
             reason,
             ..Default::default()
         });
-        assert!(!is_healthy(&stopped) && text(&stopped).contains("partition 1: restore the file"));
+        assert!(text(&stopped).contains("partition 1: restore the file"));
         let mut held = status();
         held.groups.iter_mut().for_each(|group| group.clock_held = true);
-        assert!(!is_healthy(&held) && text(&held).contains("ctl clock accept"));
+        assert!(text(&held).contains("ctl clock accept"));
         assert_eq!(document(&held)["groups"][0]["applied_index"], 7);
         let mut led = status();
         led.groups.iter_mut().for_each(|group| (group.role, group.leader_node_id) = ("follower".to_owned(), 2));

@@ -51,7 +51,7 @@ impl Admin for FakeAdmin {
         let group = v1::GroupStatus { state: state.to_owned(), ..v1::GroupStatus::default() };
         let region = "eu".to_owned();
         let new_keys = "granted".to_owned();
-        let health = Some(v1::Judgement { well: true, new_keys, ..Default::default() });
+        let health = Some(v1::Judgement { well: self.fault == Fault::None, new_keys, ..Default::default() });
         let status =
             v1::StatusResponse { node_id: 1, region, partitions: 2, groups: vec![group], health, ..Default::default() };
         Ok(Response::new(status))

@@ -40,7 +40,7 @@ impl ConfigClient {
     }
 
     /// The global view, if the global group decides.
-    fn global_view(&self) -> Option<&Arc<GlobalView>> {
+    pub(super) fn global_view(&self) -> Option<&Arc<GlobalView>> {
         self.first_partition.global_view.as_ref().filter(|_| self.group().id().is_global())
     }
 

@@ -41,7 +41,9 @@ impl Region {
             return Ok(());
         }
         let until = || clock::monotonic().plus(GLOBAL_TIMEOUT);
-        if let Some(view) = &first.global_view {
+        // While a cluster gets its second region, the global groups may not exist yet.
+        let global_view = self.config.client.global_view();
+        if let Some(view) = global_view {
             // A region that joins an existing cluster has neither a key nor a version until it has caught up.
             view.global.propose(first.id(), None, until()).await?;
         }
@@ -49,7 +51,7 @@ impl Region {
             let signature = Signature { actor: actor.into(), reason: reason.into() };
             let set =
                 LogOperation::Config(Box::new(ConfigCommand { signature, kind: ConfigChange::SetVersion(version) }));
-            match &first.global_view {
+            match global_view {
                 None => first.group.propose(set).await.map(drop),
                 Some(view) => view.global.propose(first.id(), Some(set), until()).await.map(drop),
             }

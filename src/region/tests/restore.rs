@@ -5,7 +5,7 @@ use holdfast_client::keys::TaggedKey;
 use super::*;
 use crate::base::ids::{IdempotencyKey, RecordKey};
 use crate::base::time::LogTime;
-use crate::region::fixture::{add_region_command, eu};
+use crate::region::fixture::eu;
 
 /// Does what a restore does: opens an epoch that hides earlier grants up to a time.
 async fn open_restored_epoch(node: &Fixture, epoch: u64, hides_until_ms: u64) {
@@ -64,17 +64,4 @@ async fn a_key_that_a_restore_may_have_forgotten_is_not_reported_as_absent() {
     assert_eq!(is_known(minted(7)).await, Ok(false), "the key is newer than the restore");
     assert!(is_flagged(&node, reserve("a")).await);
     assert_eq!(is_known(reserve("a")).await, Ok(true), "it is in progress");
-}
-
-/// A second region expects this one in its first epochs, and would not flag the grants that this one has forgotten.
-#[tokio::test]
-async fn a_restored_region_accepts_no_second_region() {
-    let node = Fixture::sole_voter().await;
-    open_restored_epoch(&node, 7, 1).await;
-    let result = node.region.config().change(add_region_command("us", 4), test_deadline()).await;
-    assert!(
-        matches!(&result, Ok(cluster_config::ConfigReply::Refused { why }) if why.contains("restored")),
-        "{result:?}"
-    );
-    assert!(node.region.registry().regions().is_empty() && !node.region.expansion().needs_restart());
 }

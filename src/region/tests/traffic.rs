@@ -7,7 +7,6 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::*;
 use crate::base::ids::{ReporterId, TenantId};
 use crate::region::fixture::add_region_command;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::rules::traffic::{ClientCounts, Counts, Day, EndpointId, Report, TrafficRows as _, TrafficSummary};
 
 const ALL_DAYS: Range<Day> = Day(0)..Day(u32::MAX);
@@ -38,12 +37,6 @@ fn summary(node: &Fixture) -> TrafficSummary {
     node.region.traffic().summary(ALL_DAYS).unwrap()
 }
 
-async fn upgrade(node: &Fixture) {
-    let kind = cluster_config::ConfigChange::SetVersion(ClusterVersion::NEWEST);
-    let command = cluster_config::ConfigCommand { signature: cluster_config::Signature::default(), kind };
-    node.region.config().change(command, test_deadline()).await.unwrap();
-}
-
 /// Advances log time to the beginning of a later day, and returns that day.
 async fn skip_days(node: &Fixture, days: u32) -> Day {
     let day = Day(Day::of(first(node).group.state().log_time.unix_ms()).0 + days);
@@ -58,18 +51,9 @@ async fn skip_days(node: &Fixture, days: u32) -> Day {
     day
 }
 
-#[tokio::test]
-async fn a_report_before_the_upgrade_can_be_sent_again() {
-    let node = Fixture::follower(vec![open_operation()]).await;
-    let refused = send(&node, report("a", 1, 1)).await.unwrap_err();
-    assert!(matches!(refused, Failure::Unavailable { certainty: Certainty::Definite, .. }), "{refused:?}");
-    assert!(refused.to_string().contains("upgrade finish"), "{refused}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_reports_and_their_copies_count_once() {
     let node = Fixture::sole_voter().await;
-    upgrade(&node).await;
     let sent = (0..60).map(|number| send(&node, report(&(number / 2).to_string(), 1, 1)));
     futures_util::future::try_join_all(sent).await.unwrap();
     assert_eq!(summary(&node).endpoints[&id(0)].requests(), 30);
@@ -78,7 +62,6 @@ async fn concurrent_reports_and_their_copies_count_once() {
 #[tokio::test]
 async fn days_and_gaps_are_read_until_they_expire() {
     let node = Fixture::sole_voter().await;
-    upgrade(&node).await;
     let start = skip_days(&node, 1).await;
     send(&node, report("killed", 1, 300)).await.unwrap();
     send(&node, report("finished", 1, 0)).await.unwrap();
@@ -107,7 +90,6 @@ async fn days_and_gaps_are_read_until_they_expire() {
 async fn the_global_group_inherits_sums_and_reporters() {
     let node = Fixture::extensible(1).await;
     let (region, endpoints) = (&node.region, 2 * limits::TRAFFIC_ROWS_PER_COPY + 1);
-    upgrade(&node).await;
     send(&node, report("a", 1, endpoints)).await.unwrap();
     let before = summary(&node);
     region.config().change(add_region_command("us", 4), test_deadline()).await.unwrap();
@@ -129,7 +111,6 @@ async fn the_global_group_inherits_sums_and_reporters() {
 #[tokio::test]
 async fn a_usual_row_has_the_documented_size() {
     let node = Fixture::sole_voter().await;
-    upgrade(&node).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(33);
     let mut usual = report("a", 1, 5_000);
     for counts in usual.endpoints.values_mut() {

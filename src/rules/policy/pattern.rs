@@ -167,7 +167,8 @@ impl Pattern {
         let is_of_both = |pattern: &Self| self.matches(&pattern.sample()) && other.matches(&pattern.sample());
         for pattern in met.iter().filter_map(|text| Self::parse(text).ok()).filter(is_of_both) {
             // One pattern may cover the other.
-            let same = [self, other].into_iter().find(|known| known.normalized == pattern.normalized);
+            let same =
+                [self, other].into_iter().find(|known| known.normalized == pattern.normalized && is_of_both(known));
             if patterns.iter().all(|known| known.normalized != pattern.normalized) {
                 patterns.push(same.cloned().unwrap_or(pattern));
             }

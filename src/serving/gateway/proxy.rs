@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use holdfast_client::http::{Disposition, Interruption, ProblemContext, Refusal, Rules, TriedBefore, grpc};
 use holdfast_client::layer::{Execution, LateResponse, LayerBody, UpstreamRetries};
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER, TRANSFER_ENCODING};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
@@ -191,11 +191,7 @@ impl RequestContext {
         place: InFlightSlot,
     ) -> Response<AnyBody> {
         let (mut parts, body) = response.into_parts();
-        let Defects(mut defects) = parts.extensions.remove().unwrap_or_default();
-        // The chunks determine where the body ends (RFC 9112 section 6.3).
-        if parts.headers.contains_key(TRANSFER_ENCODING) && parts.headers.remove(CONTENT_LENGTH).is_some() {
-            defects.insert(Defect::TwoLengths);
-        }
+        let Defects(defects) = parts.extensions.remove().unwrap_or_default();
         self.report_defects(&defects);
         let chosen = disposition_header::read(&parts.headers, &self.route.name);
         header_filter::remove_hop_by_hop(&mut parts.headers);

@@ -149,8 +149,10 @@ async fn a_held_charge_is_resolved_with_the_commands_that_the_gateway_prints() -
     gateway.charge("order-7", "{}").await?;
     ensure!(code(&gateway.charge("order-7", "{}").await?) == "outcome-unknown");
     ensure!(run(command("outcome_unknown")?).await?.1.contains("order-7"));
-    let store = resolve.split(' ').find_map(|word| word.strip_prefix("http://")).context("no address")?.parse()?;
-    until_printed(store, "status", "urgent: 1 request with an unknown outcome").await?;
+    let status = format!("{} status", resolve.split_once(" key resolve ").context("no command")?.0);
+    let is_urgent =
+        async || Ok(run(&status).await?.1.contains("urgent: 1 request with an unknown outcome").then_some(()));
+    until("the status is urgent", DEADLINE, is_urgent).await?;
     ensure!(run(&resolve.replace(" KEY ", " order-7 ")).await?.0);
     let replay = gateway.charge("order-7", "{}").await?;
     ensure!(replay.status == 201 && replay.body == b"charge 7"[..] && upstream.effects() == 2, "{replay:?}");

@@ -41,7 +41,11 @@ pub(in crate::serving::gateway) struct Defects(pub(in crate::serving::gateway) B
 /// Returns the defects of a head that the HTTP library has accepted. Data after the head is ignored.
 pub(super) fn defects(received: &[u8]) -> Defects {
     let Some((_, rest)) = final_head(received) else { return Defects::default() };
-    Defects(lines(rest).filter_map(|line| defect(line.bytes)).collect())
+    let has = |name: &[u8]| {
+        lines(rest).any(|line| line.bytes.get(..name.len()).is_some_and(|at| at.eq_ignore_ascii_case(name)))
+    };
+    let two_lengths = (has(b"transfer-encoding:") && has(b"content-length:")).then_some(Defect::TwoLengths);
+    Defects(lines(rest).filter_map(|line| defect(line.bytes)).chain(two_lengths).collect())
 }
 
 /// Recovers the readable part of a response, without its body. `None` if there is no valid status line.

@@ -24,6 +24,8 @@ fn write(group: &GroupStore, change: impl FnOnce(&mut GroupBatch)) {
 /// Scrubs the store. Returns whether that has replaced the tables of a group.
 fn rewrites(store: &Store, group: &GroupStore) -> bool {
     group.flush().unwrap();
+    // The flush may start an ordinary compaction, which replaces tables too.
+    group.inner.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
     let before = group.table_names().unwrap();
     store.scrub(&store.scrub_point().unwrap()).unwrap();
     group.table_names().unwrap() != before
