@@ -86,7 +86,7 @@ pub fn endpoint_name(method: &str, path: &str) -> String {
         return name;
     }
     const KEPT: usize = 180;
-    let digest = hex(&sha256(name.as_bytes()));
+    let digest = hex::encode(sha256(name.as_bytes()));
     let printable = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
     let mut cut: String = name.chars().map(printable).take(KEPT).collect();
     cut.push('#');
@@ -114,11 +114,6 @@ pub(crate) fn single_header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'
 fn sha256(bytes: &[u8]) -> [u8; 32] {
     use sha2::Digest as _;
     sha2::Sha256::digest(bytes).into()
-}
-
-/// Bytes in lower-case hex.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Converts milliseconds to seconds, rounded up.

@@ -43,7 +43,7 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
     rows.extend([
         ("state", state_text(record.state).to_owned()),
         ("endpoint", record.endpoint.clone()),
-        ("fingerprint", format!("v{} {}", record.fingerprint_version, hex(&record.fingerprint))),
+        ("fingerprint", format!("v{} {}", record.fingerprint_version, hex::encode(&record.fingerprint))),
         ("fencing", fencing(record.fencing.as_ref())),
         ("attempt", record.attempt.to_string()),
         ("lease", exact_duration(record.lease_ms.into())),
@@ -153,7 +153,7 @@ fn record_document(record: &v1::Record) -> Value {
         "state": state(record.state),
         "endpoint": record.endpoint,
         "fingerprint_version": record.fingerprint_version,
-        "fingerprint": hex(&record.fingerprint),
+        "fingerprint": hex::encode(&record.fingerprint),
         "fencing": fencing_document(record.fencing.as_ref()),
         "attempt": record.attempt,
         "lease_ms": record.lease_ms,
@@ -198,10 +198,6 @@ pub(super) fn envelope_document(envelope: &v1::Envelope) -> Value {
 /// Formats a fencing token for scripts.
 pub(super) fn fencing_document(token: Option<&v1::FencingToken>) -> Value {
     token.map_or(Value::Null, |token| json!({ "epoch": token.epoch, "sequence": token.sequence }))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

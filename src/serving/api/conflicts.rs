@@ -43,9 +43,7 @@ fn format_conflict_id(partition: PartitionId, id: TaskId) -> String {
 
 pub(crate) fn parse_conflict_id(text: &str) -> Result<(PartitionId, TaskId), ApiError> {
     let parsed = text.split_once('-').and_then(|(partition, id)| {
-        let digits = |at: usize| u8::from_str_radix(id.get(at..at.checked_add(2)?)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..id.len()).step_by(2).map(digits).collect();
-        Some((PartitionId(partition.parse().ok()?), TaskId(bytes?.try_into().ok()?)))
+        Some((PartitionId(partition.parse().ok()?), TaskId(hex::decode(id).ok()?.try_into().ok()?)))
     });
     let is_same = |(partition, id): &(PartitionId, TaskId)| format_conflict_id(*partition, *id) == text;
     let unknown = || invalid_input("id", format!("there is no conflict {text:?}: `holdfast ctl conflicts` lists them"));

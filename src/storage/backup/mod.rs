@@ -20,7 +20,6 @@ mod reader;
 mod tests;
 mod writer;
 
-use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 
@@ -187,11 +186,7 @@ fn end(manifest_sha256: &str) -> io::Result<Vec<u8>> {
 }
 
 fn hex(sum: Sha256) -> String {
-    sum.finalize().iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string does not fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(sum.finalize())
 }
 
 /// Whether a name is that of a file in a data directory. No other path is ever written to.

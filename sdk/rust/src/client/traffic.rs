@@ -3,7 +3,6 @@
 
 use super::Client;
 use super::error::{Certainty, Error, SendError, codes};
-use crate::http::hex;
 use crate::proto::v1;
 use crate::proto::v1::traffic_client::TrafficClient;
 
@@ -27,7 +26,7 @@ impl Client {
 
     /// Returns a random name for a reporter.
     pub(crate) fn new_reporter_id(&self) -> String {
-        hex(&self.nonce())
+        hex::encode(self.nonce())
     }
 
     /// Returns the client version, or the name of this crate if the application has set none.

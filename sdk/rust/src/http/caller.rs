@@ -296,7 +296,6 @@ mod tests {
     use http::{HeaderName, HeaderValue};
     use serde_json::Value;
 
-    use super::super::hex;
     use super::*;
 
     fn vectors() -> Value {
@@ -327,10 +326,10 @@ mod tests {
             let caller = Caller::of_request(key, &uri, &headers);
             assert_eq!(
                 (case["caller"].as_str(), case["has_credentials"].as_bool()),
-                (Some(&*hex(&caller.digest)), Some(caller.has_credentials)),
+                (Some(&*hex::encode(caller.digest)), Some(caller.has_credentials)),
                 "{case}"
             );
-            assert_eq!(case["of_webhook"], hex(&Caller::of_webhook(key, &uri, &headers).digest), "{case}");
+            assert_eq!(case["of_webhook"], hex::encode(Caller::of_webhook(key, &uri, &headers).digest), "{case}");
         }
     }
 

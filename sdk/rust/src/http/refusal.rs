@@ -93,7 +93,7 @@ pub enum Refusal {
         why: Unavailable,
         /// The status of the response.
         status: StatusCode,
-        /// SHA-256 of the body in lower-case hex, if known.
+        /// SHA-256 of the body in lower-case if known.
         sha256: Option<String>,
     },
     /// The gateway has no route for the request.

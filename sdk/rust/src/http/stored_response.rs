@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::grpc;
-use super::hex;
 use super::rules::Rules;
 use super::storable::is_never_stored;
 use crate::client::Envelope;
@@ -121,7 +120,7 @@ pub fn encode_response(response: &Response, rules: &Rules) -> Envelope {
 pub fn encode_outcome(status: StatusCode, why: Unavailable, sha256: Option<[u8; 32]>) -> Envelope {
     let mut envelope = Envelope::new(status.as_u16(), Bytes::new()).header(UNAVAILABLE, why.as_str());
     if let Some(sha256) = sha256 {
-        envelope = envelope.header(SHA256, hex(&sha256));
+        envelope = envelope.header(SHA256, hex::encode(sha256));
     }
     envelope
 }
@@ -246,7 +245,7 @@ mod tests {
         for why in [Unavailable::SizeExceeded, Unavailable::Streaming] {
             for sha256 in [None, Some([7; 32])] {
                 let outcome = decode_envelope(encode_outcome(StatusCode::ACCEPTED, why, sha256));
-                let sha256 = sha256.map(|sha256| hex(&sha256));
+                let sha256 = sha256.map(hex::encode);
                 assert_eq!(outcome, Some(Stored::Outcome { status: StatusCode::ACCEPTED, why, sha256 }));
             }
         }

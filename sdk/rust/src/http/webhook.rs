@@ -76,11 +76,11 @@ impl WebhookSender {
         match self {
             Self::Stripe => {
                 let time = items("stripe-signature", ',', "t=").next().unwrap_or_default();
-                let signatures = items("stripe-signature", ',', "v1=").filter_map(from_hex).collect();
+                let signatures = items("stripe-signature", ',', "v1=").flat_map(hex::decode).collect();
                 Signed { prefix: format!("{time}."), unix_s: Some(time), signatures }
             }
             Self::GitHub => {
-                let signatures = items("x-hub-signature-256", ',', "sha256=").filter_map(from_hex).collect();
+                let signatures = items("x-hub-signature-256", ',', "sha256=").flat_map(hex::decode).collect();
                 Signed { prefix: String::new(), unix_s: None, signatures }
             }
             Self::Standard => {
@@ -153,10 +153,4 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
 
 pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()
-}
-
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let (pairs, []) = text.as_bytes().as_chunks() else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    pairs.iter().map(|&[high, low]| u8::try_from(digit(high)? << 4 | digit(low)?).ok()).collect()
 }

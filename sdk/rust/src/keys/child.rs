@@ -93,7 +93,7 @@ pub(crate) fn child_of_granted(parent: &str, step: &str) -> IdempotencyKey {
 }
 
 fn opaque_child(parent: &str, step: &str) -> IdempotencyKey {
-    let digits = digest(parent, step).map(|byte| format!("{byte:02x}")).concat();
+    let digits = hex::encode(digest(parent, step));
     IdempotencyKey { text: Arc::from(format!("{PREFIX}{digits}")), tag: None }
 }
 

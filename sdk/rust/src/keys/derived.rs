@@ -7,7 +7,6 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
 use super::{IdempotencyKey, MAX_KEY_BYTES, TAG_PREFIX};
-use crate::http::hex;
 
 /// No tagged key begins with this, since a home has no `@`, and no opaque one, since `hf1.` is reserved.
 const SCOPE_PREFIX: &str = "hf1.@";
@@ -55,7 +54,7 @@ impl IdempotencyKey {
         }
         let fits = self.text.len() <= MAX_SCOPED_BYTES && !self.is_scoped();
         let inner = if fits { self.clone() } else { digest(&self.text) };
-        let digits = hex(&Sha256::new().chain_update(SCOPE_LABEL).chain_update(scope).finalize());
+        let digits = hex::encode(Sha256::new().chain_update(SCOPE_LABEL).chain_update(scope).finalize());
         Some(Self { text: Arc::from(format!("{SCOPE_PREFIX}{digits:.SCOPE_DIGITS$}.{inner}")), tag: inner.tag })
     }
 
@@ -88,5 +87,5 @@ pub(super) fn without_scope(text: &str) -> &str {
 }
 
 fn digest(text: &str) -> IdempotencyKey {
-    IdempotencyKey { text: Arc::from(format!("digest.{}", hex(&Sha256::digest(text)))), tag: None }
+    IdempotencyKey { text: Arc::from(format!("digest.{}", hex::encode(Sha256::digest(text)))), tag: None }
 }

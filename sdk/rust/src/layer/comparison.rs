@@ -50,7 +50,7 @@ pub struct ClientCertificate(http::HeaderValue);
 impl ClientCertificate {
     /// `identity` should outlast a renewal of the certificate, as its subject does.
     pub fn new(identity: impl AsRef<[u8]>) -> Self {
-        let digits = crate::http::hex(&sha2::Sha256::digest(identity));
+        let digits = hex::encode(sha2::Sha256::digest(identity));
         Self(digits.try_into().unwrap_or(http::HeaderValue::from_static("")))
     }
 }

@@ -27,7 +27,7 @@ use crate::client::lease_keepalive::{SHORTEST_LEASE, extend_to, report_cause, wi
 use crate::client::{Envelope, Error, Grant, UpdateOutcome};
 use crate::http::{
     Disposition, Ending, Grace, Interruption, OnLapse, REQUEST_SHA256, Refusal, Reply, ResponseHeaders, Rules, Status,
-    TriedBefore, Unavailable, encode_outcome, encode_response, grpc, hex, is_unknown_outcome, mark_unknown_outcome,
+    TriedBefore, Unavailable, encode_outcome, encode_response, grpc, is_unknown_outcome, mark_unknown_outcome,
     web_status_fields,
 };
 
@@ -166,7 +166,7 @@ impl ExecutedRequest {
     fn annotate(&self, envelope: Envelope, ending: Ending) -> Envelope {
         let envelope = if ending == Ending::StoredFailure { mark_unknown_outcome(envelope) } else { envelope };
         match self.progress.sha256() {
-            Some(sha256) => envelope.header(REQUEST_SHA256, hex(&sha256)),
+            Some(sha256) => envelope.header(REQUEST_SHA256, hex::encode(sha256)),
             None => envelope,
         }
     }

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use super::comparison::ReserveInput;
 use super::service::Endpoint;
 use crate::client::Envelope;
-use crate::http::{Rules, hex};
+use crate::http::Rules;
 
 /// The request headers that decide who gets stored cookies. Stored envelopes have their digest, so the list cannot change.
 const CREDENTIALS: [&str; 4] = ["authorization", "cookie", "x-api-key", "api-key"];
@@ -45,5 +45,5 @@ fn owner(request: &ReserveInput) -> String {
         digest.update(b"\n");
         digest.update(lines.join(b"; ".as_slice()));
     }
-    hex(&digest.finalize())
+    hex::encode(digest.finalize())
 }

@@ -26,7 +26,7 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
 use crate::http::{
-    REQUEST_SHA256, Refusal, ResponseHeaders, Status, Stored, Unavailable, decode_envelope, hex, is_unknown_outcome,
+    REQUEST_SHA256, Refusal, ResponseHeaders, Status, Stored, Unavailable, decode_envelope, is_unknown_outcome,
 };
 
 /// The result for the caller: the response, the service's error, or the panic of the application.
@@ -139,7 +139,7 @@ where
         };
         let _read_or_late = tokio::time::timeout(self.endpoint.rules.work_limit(), reading).await;
         match self.passed.sha256() {
-            Some(own) => (hex(&own).as_bytes() != first).then_some(Refusal::KeyReused),
+            Some(own) => (hex::encode(own).as_bytes() != first).then_some(Refusal::KeyReused),
             None => (!self.passed.is_complete()).then_some(Refusal::RequestUnreadable),
         }
     }

@@ -22,7 +22,7 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Grant, Outcome};
 use crate::http::{
-    Disposition, Ending, Grace, KeyHeader, Refusal, Reply, Status, TriedBefore, Unavailable, encode_outcome, grpc, hex,
+    Disposition, Ending, Grace, KeyHeader, Refusal, Reply, Status, TriedBefore, Unavailable, encode_outcome, grpc,
 };
 use crate::keys::{IdempotencyKey, OBSERVED_PREFIX};
 use crate::trace;
@@ -169,6 +169,6 @@ async fn follow_grant(grant: &Grant, work_limit: Duration, disposition: Disposit
 /// Returns the key that represents an observed one. It contains a digest, so its length is valid, and no client uses it
 /// by chance.
 fn shadow_key(key: &KeyHeader) -> Option<IdempotencyKey> {
-    let digest = hex(&Sha256::digest(key.key.as_str()));
+    let digest = hex::encode(Sha256::digest(key.key.as_str()));
     IdempotencyKey::parse(&format!("{OBSERVED_PREFIX}{digest}")).ok()
 }

@@ -9,8 +9,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::{from_hex, hex};
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Vectors {
@@ -81,18 +79,21 @@ fn fingerprints_are_as_the_vectors_say() {
 fn follows(vectors: &str, fingerprint: fn(&Request<'_>, &Selection) -> [u8; 32]) {
     let vectors: Vectors = serde_json::from_str(vectors).expect("valid vectors file");
     for vector in vectors.vectors {
-        let body = from_hex(&vector.body_hex);
+        let body = hex::decode(&vector.body_hex).expect("vectors are hex");
         assert!(vector.body_text.is_none_or(|text| text.as_bytes() == body), "{}", vector.name);
-        let values: Vec<(String, Vec<u8>)> =
-            vector.headers.into_iter().map(|(name, value)| (name, from_hex(&value))).collect();
+        let values: Vec<(String, Vec<u8>)> = vector
+            .headers
+            .into_iter()
+            .map(|(name, value)| (name, hex::decode(&value).expect("vectors are hex")))
+            .collect();
         let headers: Vec<(&str, &[u8])> =
             values.iter().map(|(name, value)| (name.as_str(), value.as_slice())).collect();
         let request = Request { method: &vector.method, endpoint: &vector.endpoint, headers: &headers, body: &body };
-        let hashed = from_hex(&vector.hashed_hex);
+        let hashed = hex::decode(&vector.hashed_hex).expect("vectors are hex");
         assert!(vector.canonical.is_none_or(|text| hashed.ends_with(text.as_bytes())), "{}", vector.name);
-        assert_eq!(hex(&Sha256::digest(&hashed)), vector.fingerprint, "{}", vector.name);
+        assert_eq!(hex::encode(Sha256::digest(&hashed)), vector.fingerprint, "{}", vector.name);
         let selection = selection(&vector.selection);
-        assert_eq!(hex(&fingerprint(&request, &selection)), vector.fingerprint, "{}", vector.name);
+        assert_eq!(hex::encode(fingerprint(&request, &selection)), vector.fingerprint, "{}", vector.name);
     }
 }
 

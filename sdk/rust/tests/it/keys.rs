@@ -6,8 +6,6 @@ use proptest::prelude::*;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use crate::{from_hex, hex};
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Vectors {
@@ -105,8 +103,9 @@ fn valid_keys_are_placed_as_the_vectors_say() {
         assert_eq!(key.as_str(), vector.key);
         assert_eq!(key.mint_epoch(), vector.mint_epoch, "{key}");
         assert_eq!(format!("{:016x}", slot(tenant, &key)), vector.slot_hex, "{key}");
-        assert_eq!(hex(&key_hash(tenant, &key)), vector.key_hash, "{key}");
-        let slot_text_hash = hex(&Sha256::digest([tenant.as_bytes(), &[0], vector.slot_text.as_bytes()].concat()));
+        assert_eq!(hex::encode(key_hash(tenant, &key)), vector.key_hash, "{key}");
+        let slot_text_hash =
+            hex::encode(Sha256::digest([tenant.as_bytes(), &[0], vector.slot_text.as_bytes()].concat()));
         assert!(slot_text_hash.starts_with(&vector.slot_hex), "{key}");
         for (partitions, expected) in vector.partitions {
             assert_eq!(partition(tenant, &key, partitions), expected, "{key} in {partitions} partitions");
@@ -139,7 +138,11 @@ fn invalid_keys_are_refused_as_the_vectors_say() {
 #[test]
 fn header_values_are_read_as_the_vectors_say() {
     for vector in vectors().header_values {
-        match (IdempotencyKey::from_header_value(&from_hex(&vector.value_hex)), vector.key, vector.error) {
+        match (
+            IdempotencyKey::from_header_value(&hex::decode(&vector.value_hex).expect("vectors are hex")),
+            vector.key,
+            vector.error,
+        ) {
             (Ok(key), Some(expected), None) => assert_eq!(key.as_str(), expected),
             (Err(error), None, Some(expected)) => assert_eq!(name(&error), expected, "{}: {error}", vector.value_hex),
             (outcome, _, _) => panic!("{} gives {outcome:?}", vector.value_hex),
@@ -150,7 +153,7 @@ fn header_values_are_read_as_the_vectors_say() {
 #[test]
 fn keys_are_minted_as_the_vectors_say() {
     for vector in vectors().minted {
-        let random = from_hex(&vector.random_hex).try_into().expect("10 random bytes");
+        let random = hex::decode(&vector.random_hex).expect("vectors are hex").try_into().expect("10 random bytes");
         let minted = TaggedKey::mint(&vector.home, vector.mint_epoch, vector.unix_ms, random).expect(&vector.key);
         assert_eq!(minted.to_string(), vector.key);
         assert_eq!(minted.unix_ms(), vector.unix_ms);
@@ -187,7 +190,7 @@ fn children_are_named_as_the_vectors_say() {
         let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("length fits into 32 bits").to_be_bytes();
         let lengths = (length(parent_bytes), length(step_bytes));
         let read = [b"holdfast child key v1\0", &lengths.0[..], parent_bytes, &lengths.1[..], step_bytes].concat();
-        assert_eq!(hex(&Sha256::digest(read)), digest_hex, "{parent} {step}");
+        assert_eq!(hex::encode(Sha256::digest(read)), digest_hex, "{parent} {step}");
         let key = IdempotencyKey::parse(&parent).expect("valid parent key").child(&step);
         assert_eq!(key.as_str(), child, "{parent} {step}");
         assert_eq!(IdempotencyKey::parse(&uuid), Ok(key.to_uuid()), "{parent} {step}");

@@ -19,18 +19,3 @@ mod saga;
 mod silence;
 mod tls;
 mod vectors;
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Vec<u8> {
-    let digit = |byte: u8| char::from(byte).to_digit(16).expect("valid hex digit") as u8;
-    text.as_bytes()
-        .chunks(2)
-        .map(|pair| match pair {
-            [high, low] => digit(*high) << 4 | digit(*low),
-            _ => panic!("odd number of hex digits: {text}"),
-        })
-        .collect()
-}

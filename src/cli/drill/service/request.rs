@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use holdfast_client::http::endpoint_name;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use uuid::Uuid;
 
 use super::editor_files;
@@ -306,11 +307,8 @@ fn parse_url(url: &str, headers: &HeaderMap) -> Result<Uri, String> {
 
 /// Encodes the characters that editors accept in a URL, and HTTP does not.
 fn percent_encoded(url: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    url.bytes().map(encode).collect()
+    const REFUSED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
+    utf8_percent_encode(url, REFUSED).to_string()
 }
 
 fn without_query(url: &str) -> &str {

@@ -490,14 +490,5 @@ fn base64(text: &str, code: Code, field: &'static str) -> Result<Bytes, ApiError
 
 fn hex(text: &str, code: Code, field: &'static str) -> Result<Bytes, ApiError> {
     let refuse = || invalid_input(code, field, format!("{field} is not hex: send two of 0-9 a-f A-F for each byte"));
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    if !rest.is_empty() {
-        return Err(refuse());
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    pairs
-        .iter()
-        .map(|[high, low]| Some((digit(*high)? << 4) | digit(*low)?))
-        .collect::<Option<Bytes>>()
-        .ok_or_else(refuse)
+    hex::decode(text).map(Bytes::from).map_err(|_| refuse())
 }

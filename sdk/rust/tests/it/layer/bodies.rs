@@ -13,7 +13,6 @@ use tokio::sync::mpsc;
 
 use super::{AppRequest, Bench, Body, Broken, answer, count, data, full, pieces, post, ran, whole};
 use crate::fake::Fault;
-use crate::hex;
 
 fn rules() -> Rules {
     Rules::of(Severity::High).with_max_request_bytes(1_000).with_max_response_bytes(1_000)
@@ -114,7 +113,7 @@ async fn a_large_response_is_not_replayed() -> anyhow::Result<()> {
         let head = "409 | holdfast-epoch: eu/0=3 | stripe-should-retry: false";
         ensure!(again.head() == head && again.code() == "replay-unavailable" && ran(&runs) == 1, "{}", again.head());
         let problem: serde_json::Value = serde_json::from_slice(&again.body)?;
-        let response = serde_json::json!({ "status": 201, "sha256": hex(&Sha256::digest(&large)) });
+        let response = serde_json::json!({ "status": 201, "sha256": hex::encode(Sha256::digest(&large)) });
         ensure!(problem["response"] == response && problem["reason"] == "size-exceeded", "{problem}");
     }
     Ok(())
@@ -236,10 +235,10 @@ async fn the_application_gets_the_request_as_it_was_sent() -> anyhow::Result<()>
             let body_of = || if in_pieces { pieces(chunks()) } else { full(body.clone()) };
             let app = |request: AppRequest| async move {
                 let got = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-                answer(200, &[], full(hex(&Sha256::digest(&got))))
+                answer(200, &[], full(hex::encode(Sha256::digest(&got))))
             };
             let first = bench.send(app, request(body_of())?).await?;
-            ensure!(first.body == hex(&Sha256::digest(&body)), "{sent} bytes");
+            ensure!(first.body == hex::encode(Sha256::digest(&body)), "{sent} bytes");
             let again = bench.send(app, request(body_of())?).await?;
             // Requests that differ only after the buffered part cannot be distinguished, so their responses are not
             // replayed.

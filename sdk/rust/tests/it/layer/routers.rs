@@ -40,7 +40,7 @@ async fn receivers_with_one_secret_each_run_an_event_once_and_need_a_name() -> a
         let app = counting_route("/webhook", &runs).layer(receiver(&client)?.endpoint(name).build());
         let request = Request::post("/webhook")
             .header("x-github-delivery", "1")
-            .header("x-hub-signature-256", format!("sha256={}", crate::hex(&mac)));
+            .header("x-hub-signature-256", format!("sha256={}", hex::encode(mac)));
         ensure!(app.oneshot(request.body(full("{}"))?).await?.status() == 200);
     }
     ensure!(ran(&runs) == 2);

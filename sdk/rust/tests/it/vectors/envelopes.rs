@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{check, header_map, lines, listed, rules};
-use crate::hex;
 
 #[test]
 fn envelopes() -> anyhow::Result<()> {
@@ -33,7 +32,7 @@ fn envelopes() -> anyhow::Result<()> {
     for why in [Unavailable::SizeExceeded, Unavailable::Streaming] {
         for sha256 in [None, Some(<[u8; 32]>::from(Sha256::digest("paid")))] {
             let encoded = encode_outcome(StatusCode::ACCEPTED, why, sha256);
-            let sha256 = sha256.map(|sha256| hex(&sha256));
+            let sha256 = sha256.map(hex::encode);
             outcomes.push(
                 json!({ "status": 202, "reason": why.as_str(), "sha256": sha256, "envelope": envelope(&encoded) }),
             );

@@ -117,7 +117,7 @@ impl ClaimAnswer {
                 grant: granted(claimed.grant?)?,
                 endpoint: claimed.endpoint,
                 fingerprint_version: claimed.fingerprint_version,
-                fingerprint: hex(&claimed.fingerprint),
+                fingerprint: hex::encode(&claimed.fingerprint),
             }),
             Outcome::NotClaimable(not) => Self::NotClaimable { state: key_state(not.state())? },
             Outcome::Limited(v1::Limited { limit, retry_after_ms, .. }) => Self::Limited { limit, retry_after_ms },
@@ -143,7 +143,7 @@ impl KeyAnswer {
             state: key_state(record.state())?,
             endpoint: record.endpoint,
             fingerprint_version: record.fingerprint_version,
-            fingerprint: hex(&record.fingerprint),
+            fingerprint: hex::encode(&record.fingerprint),
             fencing: record.fencing.map(fencing),
             fencing_token: record.fencing.map(fencing_text),
             attempt: record.attempt,
@@ -285,9 +285,4 @@ impl From<status::GroupStatus> for GroupStatus {
 /// The value of a header, with one character for each byte, so that no byte is lost.
 fn latin1(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digit = |nibble: u8| char::from_digit(u32::from(nibble), 16).unwrap_or_default();
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
