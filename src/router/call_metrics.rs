@@ -65,6 +65,7 @@ pub(super) fn count_sent(begun: Monotonic, span: Option<Span>, answered: &Result
         Err(ForwardError::NotSent | ForwardError::Full) => Forwarded::Definite,
         Err(ForwardError::Lost) => Forwarded::Indefinite,
         Ok(answer) if answer.not_leader.is_some() || !answer.acting_region.is_empty() => Forwarded::NotLeader,
+        Ok(answer) if answer.operated.is_some() => Forwarded::Answered,
         Ok(answer) => match answer.answer.as_ref().and_then(|answer| answer.answer.as_ref()) {
             Some(Answer::Failure(failure)) if failure.definite => Forwarded::Definite,
             None | Some(Answer::Failure(_)) => Forwarded::Indefinite,

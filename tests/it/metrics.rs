@@ -346,11 +346,18 @@ async fn a_region_reports_leaders_followers_and_forwarded_calls() -> anyhow::Res
         let pages = all(cluster).await?;
         let sum = |name: &str| pages.iter().map(|page| page.value(name)).sum::<f64>();
         ensure!(sum(&calls("reserve", "granted")) == 40.0, "a call is counted where its client is, and nowhere else");
-        let passed = |direction, outcome| {
-            sum(&format!("holdfast_forwarded_calls_total{{direction=\"{direction}\",outcome=\"{outcome}\"}}"))
-        };
-        let (sent, received) = (passed("sent", "answered"), passed("received", "answered"));
-        ensure!(sent > 0.0 && sent <= 40.0 && sent == received, "{sent} sent, {received} received");
+        let passed = harness::until("both ends have counted the same calls", SERVING_DEADLINE, async || {
+            let pages = all(cluster).await?;
+            let [sent, received] = ["sent", "received"].map(|direction| {
+                let series =
+                    format!("holdfast_forwarded_calls_total{{direction=\"{direction}\",outcome=\"answered\"}}");
+                pages.iter().map(|page| page.value(&series)).sum::<f64>()
+            });
+            Ok((sent == received).then_some(sent))
+        })
+        .await?;
+        // At its start, each follower may also have asked each leader how far it is.
+        ensure!(passed > 0.0 && passed <= 40.0 + 2.0 * f64::from(PARTITIONS), "{passed} calls were forwarded");
         for partition in 0..PARTITIONS {
             let role = |role| sum(&format!("holdfast_raft_role{{partition=\"{partition}\",role=\"{role}\"}}"));
             ensure!((role("leader"), role("follower")) == (1.0, 2.0), "{} lead {partition}", role("leader"));
