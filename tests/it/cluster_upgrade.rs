@@ -216,7 +216,9 @@ async fn soak_three_old_regions_are_converted_and_switch_to_registration() -> an
         let before = KeysOfFixedHomes::make(cluster, &mut random).await?;
         let work = start_work_before_upgrade(cluster, seed).await?;
         convert(cluster, &released).await?;
-        ensure!(cluster.ctl(1, &["homes"]).await?.contains(EXPOSED));
+        // The command fails until the forgotten region has told the others what it granted.
+        let homes = async || Ok(cluster.ctl(1, &["homes"]).await.ok());
+        ensure!(harness::until("no key is in doubt", SERVING_DEADLINE, homes).await?.contains(EXPOSED));
         ctl_until_done(cluster, &ENABLE).await?;
         let is_switched = async || Ok((!cluster.ctl(2, &["homes"]).await?.contains(EXPOSED)).then_some(()));
         harness::until("another node has applied the switch", SERVING_DEADLINE, is_switched).await?;
