@@ -36,7 +36,7 @@ x-node: &node
 
 x-python: &python
   <<: *confined
-  image: docker.io/library/python:3.13-alpine
+  image: docker.io/library/python:3.15-alpine
   user: "65534:65534"
   volumes: ["./compose:/sample:ro,z"]
 
