@@ -110,7 +110,7 @@ def run_aiohttp(base):
                         if attempt == RETRIES or not may_retry(answer.status, answer.headers):
                             return answer.status, answer.headers, text
                         headers = answer.headers
-                except (aiohttp.ClientError, asyncio.TimeoutError):
+                except (aiohttp.ClientError, TimeoutError):
                     if attempt == RETRIES:
                         raise
                 await asyncio.sleep(pause(attempt, headers))

@@ -78,7 +78,11 @@ def test_no_paid_order_runs_again_and_no_declined_one_is_reported_as_paid(
 def test_a_failure_stops_seals_and_plans_until_every_status_is_chosen(shop: Shop) -> None:
     shop.effects.write_text("key,effect,Status\npaid,1,Paid\nrefunded,2,Refunded\ndeclined,3,Failed\n")
     for command in [shop.seal_command, shop.command]:
-        for flags in [(), ("--keep", "Status=Paid", "--skip", "Status=Failed"), ("--keep", "*", "--skip", "Status=Faild")]:
+        for flags in [
+            (),
+            ("--keep", "Status=Paid", "--skip", "Status=Failed"),
+            ("--keep", "*", "--skip", "Status=Faild"),
+        ]:
             assert shop.node.run(*command(*flags), check=False).returncode == 2, flags
     assert (shop.states(), shop.plan.exists()) == ({"paid": "completed"}, False)
     assert shop.reconcile("--keep", "Status=*", "--skip", "Status=Failed") == {("refunded", "unknown_key", "complete")}
@@ -107,7 +111,10 @@ def test_a_row_without_a_key_prevents_releases_unless_it_is_known_to_be_no_effec
     shop.abandon(["crashed"])
     rows = [{"effect": "ch_1", "type": "charge", "metadata": {"order": "paid"}}, {"effect": "fee_1", "type": "fee"}]
     shop.effects.write_text(json.dumps(rows, indent=2) + "\n" + shop.declaration(2))
-    for flags, action in [(["--skip-keyless", "--keep", "*"], "look"), (["--skip", "type=fee", "--keep", "type=charge"], "release")]:
+    for flags, action in [
+        (["--skip-keyless", "--keep", "*"], "look"),
+        (["--skip", "type=fee", "--keep", "type=charge"], "release"),
+    ]:
         assert shop.reconcile(*MARGIN, "--key-column", "metadata.order", *flags) == {("crashed", "no_effect", action)}
 
 

@@ -77,7 +77,7 @@ class Case:
             self._effects.check(self._sent)
         except Violation as violation:
             return f"{where}: {violation}"
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return f"{where}: nothing happened for {self._patience_s} s"
         finally:
             for gate in self._effects.gates.values():
@@ -96,7 +96,7 @@ class Case:
                 await asyncio.wait([step], timeout=self._patience_s + 1)
                 if step.done():
                     return step.result()
-            raise asyncio.TimeoutError
+            raise TimeoutError
         finally:
             step.cancel()
 

@@ -63,7 +63,7 @@ def _decoded(response: Response) -> bytes:
         return response.body
     try:
         return gzip.decompress(response.body)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         raise Violation("the body has content-encoding gzip and is not compressed") from None
 
 

@@ -51,7 +51,7 @@ class Node:
         counts = (line for line in lines if line.startswith("holdfast_calls_total"))
         return sum(int(line.split()[-1]) for line in counts if '"checkpoint"' in line and '"done"' in line)
 
-    async def leader(self, nodes: "list[Node]") -> "Node | None":
+    async def leader(self, nodes: list[Node]) -> Node | None:
         """Returns the node of its region that it names as the leader of the first partition."""
         number = int((await send(self.port, Request("GET", "/v1/topology"))).json()["leaders"][0] or 0)
         return nodes[number - 1] if number else None

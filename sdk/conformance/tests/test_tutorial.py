@@ -56,7 +56,7 @@ class Terminal:
         self._screen.touch()
 
     @classmethod
-    async def open(cls, root: Path) -> "Terminal":
+    async def open(cls, root: Path) -> Terminal:
         namespaces = ["--user", "--map-root-user", "--net", "--pid", "--kill-child"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("HOLDFAST_")}
         environment |= {"no_proxy": "*", "TMPDIR": str(root), "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}

@@ -145,7 +145,7 @@ class Service:
         self._process.send_signal(signal.SIGSTOP)
         os.waitpid(self._process.pid, os.WUNTRACED)
 
-    def resume(self) -> "Service":
+    def resume(self) -> Service:
         self._process.send_signal(signal.SIGCONT)
         return self
 

@@ -3,7 +3,7 @@
 import base64
 import json
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from support import REQUEST
 
@@ -15,7 +15,6 @@ from holdfast_client._core.store import Reservation, Store
 from holdfast_client._io.connections import Network
 from holdfast_client._io.threads import ThreadRuntime
 
-T = TypeVar("T")
 Script = Callable[[Send], Reply | StoreError]
 
 

@@ -17,11 +17,9 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from holdfast_client import AsyncGrant, Client, Grant, Request
-
-T = TypeVar("T")
 
 PACKAGE = Path(__file__).parents[1]
 GUIDES = PACKAGE.parents[1] / "docs/guides/python"
@@ -43,7 +41,7 @@ def free_port() -> int:
     raise AssertionError("no port is free")
 
 
-def eventually(find: Callable[[], T | None]) -> T:
+def eventually[T](find: Callable[[], T | None]) -> T:
     """Returns the first result that is true."""
     deadline = time.monotonic() + LIMIT
     while not (found := find()):

@@ -9,11 +9,12 @@ from unittest.mock import Mock
 import celery
 import celery.app.base
 import flask
-import kombu
 import pytest
 from celery.contrib.testing import worker
 from celery.exceptions import Ignore, Reject, Retry
 from django.db import transaction
+from kombu.connection import Connection
+from kombu.entity import Exchange, Queue
 from support import LIMIT, new_name, state_of
 
 from holdfast_client import Client, HoldfastError, NotNow, current_execution
@@ -22,13 +23,13 @@ from holdfast_client.celery import idempotent_task
 
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    drain_events = vars(kombu.Connection)["drain_events"]
+    drain_events = vars(Connection)["drain_events"]
 
     def drain_briefly(connection: object, **_: object) -> object:
         return drain_events(connection, timeout=0.02)
 
     # A worker would take 2 s to notice a stop or a requeued message.
-    monkeypatch.setattr(kombu.Connection, "drain_events", drain_briefly)
+    monkeypatch.setattr(Connection, "drain_events", drain_briefly)
     app: Any = celery.Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.task_default_queue = new_name()
     app.conf.broker_transport_options = {"polling_interval": 0.01}
@@ -319,9 +320,9 @@ def test_a_task_that_has_done_nothing_or_goes_on_under_another_key_is_retried(ap
 def test_a_delayed_task_keeps_its_route_with_quorum_queues(
     app: Any, base: Any, routing_key: str, has_route: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange, published = kombu.Exchange("shop", "topic"), list[Any]()
+    exchange, published = Exchange("shop", "topic"), list[Any]()
     bindings = {"default": "shop.default", "mail": "shop.mail", "orders": "shop.orders.*"}
-    app.conf.task_queues = [kombu.Queue(name, exchange, pattern) for name, pattern in bindings.items()]
+    app.conf.task_queues = [Queue(name, exchange, pattern) for name, pattern in bindings.items()]
     app.conf.task_default_queue = "default"
     if has_route:
         app.conf.task_routes = {"charge": {"exchange": "shop", "exchange_type": "topic", "routing_key": "shop.default"}}

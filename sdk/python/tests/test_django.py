@@ -97,7 +97,7 @@ def timeout(get_response: Any) -> Any:
         release = asyncio.create_task(release_view(request.scope["may_end"]))
         try:
             return await asyncio.wait_for(response, 0)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return HttpResponse(status=504)
         finally:
             await release
@@ -107,7 +107,7 @@ def timeout(get_response: Any) -> Any:
 
 @async_only_middleware
 def cancel_after_hang_up(get_response: Any) -> Any:
-    """As Daphne does, whose cancellation reaches the view from Django 6 on."""
+    """As Daphne does, whose cancellation reaches the view."""
 
     async def middleware(request: Any) -> Any:
         response = asyncio.ensure_future(get_response(request))

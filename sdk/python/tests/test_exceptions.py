@@ -31,7 +31,7 @@ RULES = Rules(lease=600, repeatable=True)
 
 
 @pytest.mark.parametrize("framework", ["flask", "propagating", "fastapi"])
-@pytest.mark.parametrize("error", [ValueError, asyncio.TimeoutError])
+@pytest.mark.parametrize("error", [ValueError, TimeoutError])
 def test_an_exception_of_repeatable_work_keeps_the_lease(
     client: Client, store: str, framework: str, error: type[Exception]
 ) -> None:

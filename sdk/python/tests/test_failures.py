@@ -87,7 +87,7 @@ def test_the_key_is_kept_while_a_handler_outlasts_its_timeout(store: str, client
     async def time_out(request: Request, call_next: Any) -> Response:
         try:
             return await asyncio.wait_for(call_next(request), LIMIT if may_end.is_set() else 0.05)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return Response(status_code=504)
 
     async def scenario() -> None:
@@ -139,7 +139,7 @@ def test_after_a_timeout_outside_a_whole_response_is_stored_and_nothing_is_sent(
     async def time_out(scope: Any, receive: Any, send: Any) -> None:
         request = asyncio.ensure_future(app(scope, receive, send))
         await began.wait()
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await asyncio.wait_for(request, 0.001)
         await Response(b"late", 504)(scope, receive, send)
         may_end.set()

@@ -12,7 +12,7 @@ import runpy
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -59,7 +59,7 @@ def returning(client: Client, value: object) -> Any:
     "value",
     [
         Decimal("19.90"),
-        {"at": datetime(2030, 1, 2, tzinfo=timezone.utc), 7: (time(3), timedelta(1, 2, 3), b"\xff", {1})},
+        {"at": datetime(2030, 1, 2, tzinfo=UTC), 7: (time(3), timedelta(1, 2, 3), b"\xff", {1})},
         [Charge(UUID(int=7), Money(Decimal(1), Currency.EUR)), ["Decimal", "1"]],
         Invoice(total=Decimal("0.10"), due=date(2030, 1, 2)),
     ],
@@ -224,7 +224,6 @@ def test_an_endpoint_that_is_named_later(client: Client) -> None:
         client.run("k", Request.json(7), lambda _: Envelope(204), endpoint="refund")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate an annotation at the definition")
 def test_an_annotation_may_be_imported_only_for_type_checking(client: Client) -> None:
     module: dict[str, Any] = {}
     exec("def refund(order: Order) -> Receipt: return order", module)

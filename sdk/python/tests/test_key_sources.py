@@ -6,7 +6,7 @@ import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -34,7 +34,7 @@ def result(answer: Answer) -> str | None:
 
 
 def signed(sender: str, event: str, secret: str = SECRET, note: str = "é") -> dict[str, Any]:
-    text, now = json.dumps({"id": event, "note": note}, indent=2, ensure_ascii=False), datetime.now(timezone.utc)
+    text, now = json.dumps({"id": event, "note": note}, indent=2, ensure_ascii=False), datetime.now(UTC)
     if sender == "stripe":
         signer: Any = stripe.WebhookSignature
         headers = {"stripe-signature": signer.generate_signature_header(text, secret)}

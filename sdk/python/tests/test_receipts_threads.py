@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import flask
@@ -55,7 +55,7 @@ class Checkout:
 
     def recover(self) -> str:
         self._shop.lapse(self._key, self._token)
-        since = datetime.fromtimestamp(0, timezone.utc)
+        since = datetime.fromtimestamp(0, UTC)
         worker = ReceiptWorker(self._shop.client, "test", endpoints=["POST /orders", "POST /plain"], since=since)
         return next(each.status for each in worker.recover(self._shop.db) if each.key == self._key)
 

@@ -13,7 +13,7 @@ def ask_bank(key: str, token: str) -> object:
     """Returns the bank's answer, or `None` if there is none."""
     try:
         return call(f"{BANK}/inquiries", {"reference": key, "token": token})
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return None
 
 

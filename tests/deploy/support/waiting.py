@@ -2,12 +2,9 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def wait_until(what: str, probe: Callable[[], T | None], seconds: float = 120) -> T:
+def wait_until[T](what: str, probe: Callable[[], T | None], seconds: float = 120) -> T:
     """Returns the first true result of `probe`. An `OSError`, such as a refused connection, means "not yet"."""
     deadline = time.monotonic() + seconds
     while True:

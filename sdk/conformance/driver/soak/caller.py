@@ -108,7 +108,7 @@ class Caller:
     async def _order(self, key: str | None, policy: str) -> str:
         try:
             return await asyncio.wait_for(self.service.order(key, policy), _ORDER_LIMIT_S)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return "None"
 
 

@@ -83,7 +83,7 @@ class Fleet:
         return response
 
 
-async def all_or_first_failure(*tasks: "asyncio.Task[None]") -> None:
+async def all_or_first_failure(*tasks: asyncio.Task[None]) -> None:
     """Waits for all tasks. If one fails, the others are cancelled."""
     try:
         await asyncio.gather(*tasks)

@@ -37,7 +37,7 @@ class Plan:
     postponed: set[str] = field(default_factory=set[str])
 
     @staticmethod
-    def draw(dice: random.Random) -> "Plan":
+    def draw(dice: random.Random) -> Plan:
         """Returns a random plan."""
         steps = [f"s{number}" for number in range(dice.randint(2, 5))]
         plan = Plan(steps, dice.choice(steps[1:]) if dice.random() < 0.5 else None, dice.random() < 0.5)

@@ -10,7 +10,7 @@ def ask_bank(claim: Grant) -> object:
     inquiry = {"reference": claim.key, "token": str(claim.fencing)}
     try:
         return httpx.post("http://127.0.0.1:8082/inquiries", json=inquiry, trust_env=False).raise_for_status().json()
-    except (httpx.HTTPError, ValueError):
+    except httpx.HTTPError, ValueError:
         return None
 
 

@@ -1,9 +1,6 @@
 """What `Client` and `AsyncClient` share: their settings, and what needs no call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from ._core.caller import Caller, Settings
 from ._core.grant import GrantState
@@ -16,14 +13,12 @@ from ._redaction import without_locals
 from .credentials import AccessToken, FilePath, Tls
 from .execution import GrantFacts
 
-R = TypeVar("R", bound=Runtime)
-
 WORK_LIMIT = 300.0
 STOP_TIMEOUT = 10.0
 _MAX_CONNECTIONS = 512
 
 
-class BaseClient(Generic[R]):
+class BaseClient[R: Runtime]:
     _make_runtime: Callable[[Network], R]
 
     @without_locals
@@ -125,7 +120,7 @@ class BaseGrant(GrantFacts):
         return not (self._state.is_started or self._state.is_finished)
 
 
-def store_of(client: BaseClient[R]) -> Store:
+def store_of[R: Runtime](client: BaseClient[R]) -> Store:
     return client._store  # pyright: ignore[reportPrivateUsage]
 
 

@@ -1,18 +1,16 @@
 """A call of a function as a job: key and fingerprint from its arguments, and its result as a response."""
 
-from __future__ import annotations
-
+import annotationlib
 import contextlib
 import functools
 import hashlib
 import inspect
 import itertools
 import json
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import CodeType
-from typing import Any, TypeAlias, TypedDict, cast
+from typing import Any, TypedDict, cast
 
 from . import _typed_digest, _typed_json
 from ._core import jobs
@@ -24,7 +22,7 @@ from .errors import NotExecutedError
 from .keys import KeyPart, key_from_parts
 from .model import Digest, Envelope, ReplayUnavailable
 
-KeyFunction: TypeAlias = Callable[..., KeyPart | tuple[KeyPart, ...]]
+type KeyFunction = Callable[..., KeyPart | tuple[KeyPart, ...]]
 
 # The ways to write one call that are compared after a mismatch: all of them for up to ten defaults.
 _MAX_SPELLINGS = 1024
@@ -230,10 +228,6 @@ def _members(result: object) -> Iterator[object]:
 
 
 def _signature(function: Callable[..., object]) -> inspect.Signature:
-    if sys.version_info < (3, 14):
-        return inspect.signature(function)
-    import annotationlib
-
     # By default this would evaluate the annotations, whose names may be imported only under `TYPE_CHECKING`.
     return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
 

@@ -4,8 +4,6 @@ The middleware sets `EXECUTION` for every request, to `None` for one without a k
 lost, or the code belongs to no request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

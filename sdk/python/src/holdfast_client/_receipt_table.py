@@ -1,7 +1,5 @@
 """The table of receipts: its statements, and the row of a grant. The TypeScript package has the same ones."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterator

@@ -1,20 +1,14 @@
 """Keeps credentials out of error reports. Sentry and Django send the variables of every frame of an exception."""
 
-from __future__ import annotations
-
 import functools
 import re
 import traceback
 from collections.abc import Callable, Iterable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _CREDENTIAL = re.compile(r"auth|cookie|key|password|secret|signature|token", re.IGNORECASE)
 
 
-def without_locals(function: Callable[P, T]) -> Callable[P, T]:
+def without_locals[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """If the function raises, its frame and those below it lose their variables. The traceback stays."""
 
     @functools.wraps(function)

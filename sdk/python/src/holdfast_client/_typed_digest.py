@@ -4,8 +4,6 @@ The format of results would not do. It has the order of sets and the module of a
 and the JSON of a pydantic model, which is the same for two models that differ in a secret or an excluded field.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

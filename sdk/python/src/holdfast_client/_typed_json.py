@@ -3,8 +3,6 @@
 The format is stored, so the names of types never change. Reading imports no module, and creates only the types below.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import enum

@@ -1,12 +1,10 @@
 """Middleware for ASGI applications on asyncio, such as FastAPI and Starlette."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Unpack
 
 from ._base import STOP_TIMEOUT, store_of
 from ._http.admission import Head
@@ -26,13 +24,10 @@ from .async_client import AsyncClient
 from .execution import EXECUTION, STEP, bound
 from .model import Envelope
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 __all__ = ["IdempotencyMiddleware", "Scope"]
 
-Scope: TypeAlias = MutableMapping[str, Any]
-App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+type Scope = MutableMapping[str, Any]
+type App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 # With these, parts of a response would pass by unrecorded.
 _HIDDEN_EXTENSIONS = ("http.response.pathsend", "http.response.zerocopysend", "http.response.trailers")

@@ -1,11 +1,9 @@
 """The client for asyncio. `client` has the blocking one; the logic of both is in `_core`."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal, Unpack
 
 from . import model
 from ._base import STOP_TIMEOUT, WORK_LIMIT, BaseClient, BaseGrant
@@ -20,13 +18,7 @@ from .execution import Execution
 from .model import Checkpoint, Conflict, Digest, Envelope, NotGranted, Replay, Request
 from .saga import AsyncSaga
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 __all__ = ["AsyncClient", "AsyncGrant"]
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class AsyncGrant(BaseGrant):
@@ -129,7 +121,7 @@ class AsyncClient(BaseClient[TaskRuntime]):
         work = jobs.with_named_errors(handler, NamedErrors(release_for, lapse_for))
         return await consumer.consume(self._store, reservation, work, retention, work_limit)
 
-    def idempotent(
+    def idempotent[**P, T](
         self,
         name: str,
         *,

@@ -3,19 +3,17 @@
 # Celery has no type annotations.
 # pyright: reportMissingTypeStubs=false
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import Any, NoReturn, Unpack, cast
 from urllib.parse import quote
 
 from celery import Task
 from celery.exceptions import Ignore, Reject, Retry
-from kombu import Queue
+from kombu.entity import Queue
 from kombu.utils import json
 
 from ._core import jobs
@@ -26,9 +24,6 @@ from .client import Client
 from .errors import HELD_ADVICE, HoldfastError, NotExecutedError, NotNow
 from .execution import EXECUTION, Execution, bound
 from .model import Decision, Envelope, ReplayUnavailable
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 __all__ = ["idempotent_task"]
 

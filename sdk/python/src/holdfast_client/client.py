@@ -1,11 +1,9 @@
 """The blocking client. `async_client` has the same for asyncio; the logic of both is in `_core`."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal, Unpack
 
 from . import model
 from ._base import STOP_TIMEOUT, WORK_LIMIT, BaseClient, BaseGrant
@@ -22,13 +20,7 @@ from .execution import Execution
 from .model import Checkpoint, Conflict, Digest, Envelope, NotGranted, Replay, Request
 from .saga import Saga
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 __all__ = ["Client", "Grant"]
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Grant(BaseGrant):
@@ -130,7 +122,7 @@ class Client(BaseClient[ThreadRuntime]):
         work = jobs.with_named_errors(as_async(handler), NamedErrors(release_for, lapse_for))
         return run_blocking(consumer.consume(self._store, reservation, work, retention, work_limit))
 
-    def idempotent(
+    def idempotent[**P, T](
         self,
         name: str,
         *,

@@ -1,14 +1,11 @@
 """Access tokens and TLS settings. Both follow changes of their files. A token appears in no `repr` and no error."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 import ssl
 import time
 from pathlib import Path
-from typing import TypeAlias
 
 from ._core.runtime import surroundings
 from ._io.files import Pem, invalid_pem, read_text
@@ -16,7 +13,7 @@ from ._redaction import without_locals
 
 __all__ = ["AccessToken", "Tls"]
 
-FilePath: TypeAlias = str | os.PathLike[str]
+type FilePath = str | os.PathLike[str]
 
 _TOKEN = re.compile(r"hfat_[\w-]{43}|e[wy][\w-]+\.[\w-]+\.[\w-]{86,}", re.ASCII)
 _MAX_TOKEN_FILE_BYTES = 16384

@@ -4,8 +4,6 @@
 WSGI middleware, whose functions get the `HttpRequest` here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib
@@ -230,7 +228,7 @@ def _fill_from_form(request: HttpRequest, protected: RequestBody) -> None:
         for chunk in _form_chunks(request, protected.wants_more):
             if wanted := protected.wants_more():
                 protected.receive(chunk[:wanted], is_last=False)
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         # An upload handler has passed a file on, and cannot read it again.
         protected.refusal = problems.BODY_CONSUMED
 

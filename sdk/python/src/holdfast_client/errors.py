@@ -1,7 +1,5 @@
 """Exceptions of the clients, and those that steps and effects raise."""
 
-from __future__ import annotations
-
 from .model import InProgress, NotGranted, OutcomeUnknown, ReplayUnavailable
 
 __all__ = ["GrantExpiredError", "HoldfastError", "NotExecutedError", "NotNow", "Refused", "StoreError"]

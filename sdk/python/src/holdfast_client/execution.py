@@ -1,13 +1,11 @@
 """The execution of a protected request or job, as the application sees it."""
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Generator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Literal, TypeVar
+from typing import Literal
 
 from ._core.grant import GrantState
 from .keys import child_key, quote_key
@@ -15,7 +13,6 @@ from .model import Checkpoint, Disposition, FencingToken
 
 __all__ = ["Execution", "Step", "current_execution", "current_step"]
 
-T = TypeVar("T")
 
 TRACING_HEADERS = ("correlation-id", "traceparent", "tracestate")
 EXECUTION: ContextVar[Execution | None] = ContextVar("holdfast_execution", default=None)
@@ -43,7 +40,7 @@ def is_any_running() -> bool:
 
 
 @contextlib.contextmanager
-def bound(variable: ContextVar[T], value: T) -> Generator[None]:
+def bound[T](variable: ContextVar[T], value: T) -> Generator[None]:
     token = variable.set(value)
     try:
         yield

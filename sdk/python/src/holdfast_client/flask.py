@@ -1,9 +1,8 @@
 """The WSGI middleware for Flask."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Unpack
+from wsgiref.types import WSGIEnvironment
 
 import flask
 
@@ -11,10 +10,6 @@ from ._http.options import Options
 from .client import Client
 from .model import Envelope
 from .wsgi import ON_CAUSE, IdempotencyMiddleware, report_exception
-
-if TYPE_CHECKING:
-    from _typeshed.wsgi import WSGIEnvironment
-    from typing_extensions import Unpack
 
 __all__ = ["protect", "to_response"]
 

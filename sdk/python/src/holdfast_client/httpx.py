@@ -1,7 +1,5 @@
 """Transports for httpx that make calls of other services safe to retry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -121,7 +119,7 @@ class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
     def _watch(self) -> Generator[None]:
         try:
             yield
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self._operation.fail()
             raise
 

@@ -5,13 +5,10 @@ A key is 1 to 255 visible ASCII characters. One that starts with `hf1.` is a tag
 Every implementation computes the same results from the same bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import uuid
 from dataclasses import dataclass
-from typing import TypeAlias
 
 __all__ = [
     "InvalidKeyError",
@@ -27,7 +24,7 @@ __all__ = [
     "uuid_key",
 ]
 
-KeyPart: TypeAlias = str | int | uuid.UUID
+type KeyPart = str | int | uuid.UUID
 
 MAX_KEY_BYTES = 255
 _TAG_PREFIX = "hf1."

@@ -1,23 +1,22 @@
 """Values that the store takes and returns. Durations are seconds, points in time are Unix milliseconds."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 from ._redaction import redacted
 from ._typed_json import as_plain
 
-Headers: TypeAlias = Sequence[tuple[str, str]]
+type Headers = Sequence[tuple[str, str]]
 """Header lines in order. One character of a value is one byte (ISO 8859-1)."""
 
-KeyState: TypeAlias = Literal["absent", "held", "lapsed", "outcome_unknown", "released", "completed"]
+# Not a `type` statement, whose values `get_args` would not return.
+KeyState = Literal["absent", "held", "lapsed", "outcome_unknown", "released", "completed"]
 """`held` means in progress. A key that a policy holds is `outcome_unknown`."""
-Disposition: TypeAlias = Literal["stored", "released", "lapses"]
+type Disposition = Literal["stored", "released", "lapses"]
 """What happens to a key after its execution."""
-Reason: TypeAlias = Literal[
+type Reason = Literal[
     "executed",
     "replayed",
     "unrecorded",
@@ -184,7 +183,8 @@ class Limited:
     window: int | None = None
 
 
-NotGranted: TypeAlias = Mismatch | InProgress | OutcomeUnknown | InDoubt | Superseded | Expired | Limited
+# Not a `type` statement, which `isinstance` would refuse.
+NotGranted = Mismatch | InProgress | OutcomeUnknown | InDoubt | Superseded | Expired | Limited
 """The outcomes of `reserve` without a grant or a response."""
 
 

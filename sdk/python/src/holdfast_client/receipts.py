@@ -3,15 +3,13 @@
 The protocol is described in docs/guides/receipts.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import Any, Literal, LiteralString
 
 from psycopg import Connection
 from psycopg.errors import LockNotAvailable, SerializationFailure
@@ -31,12 +29,8 @@ from .errors import HoldfastError, NotExecutedError, StoreError
 from .execution import Execution, effects_of
 from .model import Envelope, Limited
 
-if TYPE_CHECKING:
-    from typing_extensions import LiteralString
-
 __all__ = ["SCHEMA", "FencedError", "ReceiptRecovery", "ReceiptWorker", "atransact", "transact"]
 
-T = TypeVar("T")
 
 # Each waits 250 ms for the row.
 _LOCK_TRIES = 40
@@ -249,7 +243,7 @@ class _Session:
         except Exception as error:
             log.error("the row of work that ended its transaction may not be sealed: %s", error)
 
-    async def with_lock(self, row: Row, lock: LiteralString, body: Callable[[], Awaitable[T]]) -> Envelope | T:
+    async def with_lock[T](self, row: Row, lock: LiteralString, body: Callable[[], Awaitable[T]]) -> Envelope | T:
         """Returns the receipt, or else runs `body` in a transaction that has written its token to the row."""
         has_lock, tries = False, 0
 

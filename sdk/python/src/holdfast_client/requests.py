@@ -1,7 +1,5 @@
 """An adapter for requests that makes calls of other services safe to retry."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from functools import partial

@@ -4,11 +4,8 @@ The function of a saga runs again in every attempt, and gets the recorded result
 same steps in the same order for the same input and results, and have all its effects in steps.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from ._core.runtime import run_blocking
 from ._saga.attempt import SagaAttempt, as_async
@@ -17,9 +14,6 @@ from .model import Envelope
 
 __all__ = ["AsyncSaga", "AsyncSteps", "Saga", "Steps"]
 
-Input = TypeVar("Input")
-T = TypeVar("T")
-
 
 class Steps:
     """What the function of a `Saga` runs its steps with."""
@@ -27,7 +21,7 @@ class Steps:
     def __init__(self, attempt: SagaAttempt) -> None:
         self._attempt = attempt
 
-    def step(self, name: str, do: Callable[[Step], T], undo: Callable[[Step, T], object] | None = None) -> T:
+    def step[T](self, name: str, do: Callable[[Step], T], undo: Callable[[Step, T], object] | None = None) -> T:
         """Runs `do`, unless an earlier attempt has. Returns its result, after a round trip through JSON.
 
         `do` and `undo` may be repeated, each time with the same `Step.key`. They raise `Refused` if they cannot
@@ -42,7 +36,7 @@ class AsyncSteps:
     def __init__(self, attempt: SagaAttempt) -> None:
         self._attempt = attempt
 
-    async def step(
+    async def step[T](
         self, name: str, do: Callable[[Step], Awaitable[T]], undo: Callable[[Step, T], Awaitable[object]] | None = None
     ) -> T:
         """See `Steps.step`."""
@@ -57,7 +51,7 @@ class _Named:
         self.checkpoint_name = f"saga:{name}"
 
 
-class Saga(_Named, Generic[Input]):
+class Saga[Input](_Named):
     """A named function of steps and an input, which is a JSON value. It returns the response to store."""
 
     def __init__(self, name: str, function: Callable[[Steps, Input], Envelope]) -> None:
@@ -84,7 +78,7 @@ class Saga(_Named, Generic[Input]):
         return run_blocking(attempt.run(function, input))
 
 
-class AsyncSaga(_Named, Generic[Input]):
+class AsyncSaga[Input](_Named):
     """`Saga` for asyncio. Both kinds continue each other's checkpoints."""
 
     def __init__(self, name: str, function: Callable[[AsyncSteps, Input], Awaitable[Envelope]]) -> None:

@@ -1,7 +1,5 @@
 """Fixtures for pytest that start `holdfast dev`. In `conftest.py`: `pytest_plugins = ["holdfast_client.testing"]`."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import os

@@ -1,7 +1,5 @@
 """Middleware for WSGI applications. For Flask use `holdfast_client.flask`, for Django `holdfast_client.django`."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import http.client
@@ -9,7 +7,8 @@ import io
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Unpack
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from ._base import STOP_TIMEOUT, store_of
 from ._core.runtime import run_blocking
@@ -27,10 +26,6 @@ from ._http.shadow import Shadow
 from ._lost_context import in_request
 from .client import Client
 from .model import Envelope
-
-if TYPE_CHECKING:
-    from _typeshed.wsgi import StartResponse, WSGIApplication, WSGIEnvironment
-    from typing_extensions import Unpack
 
 __all__ = ["IdempotencyMiddleware", "report_exception"]
 

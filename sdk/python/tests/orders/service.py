@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import threading
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import psycopg
@@ -111,7 +111,7 @@ app = IdempotencyMiddleware(handler, client, endpoint=lambda _: command["endpoin
 
 def execute() -> object:
     if command["do"] in ("recover", "prune"):
-        since = datetime.fromtimestamp(command.get("since", 0), timezone.utc)
+        since = datetime.fromtimestamp(command.get("since", 0), UTC)
         worker = ReceiptWorker(client, "python", endpoints=command.get("endpoints", ["hold"]), since=since)
         with connect(autocommit=True) as db:
             if command["do"] == "prune":

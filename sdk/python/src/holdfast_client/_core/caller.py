@@ -3,15 +3,13 @@
 docs/reference/clients.md has the rules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Literal
 
 from .._redaction import without_locals
 from ..credentials import AccessToken
@@ -26,8 +24,7 @@ from .silence import WatchedSend
 from .trail import Trail
 from .view import Node, View
 
-T = TypeVar("T")
-ConnectionEnd: TypeAlias = Literal["refused", "cut", "silent"]
+type ConnectionEnd = Literal["refused", "cut", "silent"]
 
 _PROBE_TIMEOUT = 3.0
 # With arguments, `json.dumps` builds an encoder each time.
@@ -90,7 +87,7 @@ class Call:
 
 
 @dataclass(slots=True)
-class Answer(Generic[T]):
+class Answer[T]:
     """A response, when its send began, and whether all earlier sends are known to have changed nothing."""
 
     value: T
@@ -123,7 +120,7 @@ class Caller:
     def looks(self) -> Looks:
         return self._looks.get()
 
-    async def call(self, call: Call, decode: Callable[[wire.Json], T]) -> Answer[T]:
+    async def call[T](self, call: Call, decode: Callable[[wire.Json], T]) -> Answer[T]:
         """Raises `StoreError`, which is indefinite if any send was."""
         runtime, settings, view = self.runtime, self.settings, self.view
         started = runtime.now()
@@ -256,11 +253,11 @@ class Caller:
         """Takes one resend from the budget, for a failed call that is made again."""
         return self.view.try_resend(self.runtime.now())
 
-    async def send_once(self, node: Node, call: Call, decode: Callable[[wire.Json], T], timeout: float) -> T:
+    async def send_once[T](self, node: Node, call: Call, decode: Callable[[wire.Json], T], timeout: float) -> T:
         """Sends a call of the client's upkeep to one node, and leaves its standing as it is. Raises `StoreError`."""
         return self._decode(node, await self._send_upkeep(node, call, timeout), decode)
 
-    async def send_in_turn(self, node: Node, call: Call, decode: Callable[[wire.Json], T]) -> tuple[T, Reply]:
+    async def send_in_turn[T](self, node: Node, call: Call, decode: Callable[[wire.Json], T]) -> tuple[T, Reply]:
         """Like `send_once`, for a call on a key that takes a place."""
         limit = self.settings.time_limit
         send = self._prepare(call, node, None, 0.0, limit)
@@ -284,7 +281,7 @@ class Caller:
             raise self._failure(node, reply)
         return self._decode(node, reply, wire.health)
 
-    def _decode(self, node: Node, reply: Reply, decode: Callable[[wire.Json], T]) -> T:
+    def _decode[T](self, node: Node, reply: Reply, decode: Callable[[wire.Json], T]) -> T:
         try:
             value = decode({} if reply.status == 304 else reply.json())
         except wire.MALFORMED as error:

@@ -1,7 +1,5 @@
 """Reports the outcome of an execution, and retries: one that is not recorded may be executed again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .._http.envelopes import Unavailable, as_outcome

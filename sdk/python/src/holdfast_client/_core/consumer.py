@@ -1,7 +1,5 @@
 """What a consumer does with a message, for each way in which a job can end."""
 
-from __future__ import annotations
-
 from .. import model
 from .._http.rules import MAX_BODY_BYTES
 from ..errors import GrantExpiredError, NotExecutedError, NotNow, StoreError

@@ -4,8 +4,6 @@ A failed call proves nothing about the store: a proxy may have reloaded, or this
 for an outage, completed keys would run again without a flag. This module gathers facts, and `verdict` decides.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from ..errors import StoreError

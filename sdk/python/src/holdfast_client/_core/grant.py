@@ -1,11 +1,8 @@
 """A grant with its deadlines, its calls, and the extension of its lease."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import TypeVar
 
 from ..errors import GrantExpiredError, StoreError
 from ..model import Checkpoint, Completed, Envelope
@@ -13,8 +10,6 @@ from . import wire
 from .caller import Answer, Call, Caller
 from .recent_completions import RecentCompletions
 from .runtime import Cancel, PerProcess, Signal, log
-
-T = TypeVar("T")
 
 _LATE_COPY = "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag"
 _NO_OUTCOME = "an attempt has no outcome, so its key will be held unless a response follows"
@@ -118,7 +113,7 @@ class GrantState:
             log.warning("%s: checkpoint=%r", _LATE_COPY, checkpoint.name)
         return answer.value
 
-    async def _call(
+    async def _call[T](
         self, target: str, fields: wire.Json, decode: Callable[[wire.Json], T], deadline: float | None
     ) -> Answer[T]:
         return await self.caller.call(self._prepare(target, fields, deadline), decode)

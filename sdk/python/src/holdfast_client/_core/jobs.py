@@ -1,13 +1,10 @@
 """Work outside HTTP requests: jobs, the recovery of sagas, and the compensation of conflicts."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 from weakref import WeakSet
 
 from .._http.envelopes import decode_envelope, encode_outcome, header
@@ -32,7 +29,7 @@ from .named_errors import NamedErrors, disposition_after, excluded
 from .runtime import log
 from .store import Reservation, Store
 
-Effect: TypeAlias = Callable[[Execution], Awaitable[Envelope]]
+type Effect = Callable[[Execution], Awaitable[Envelope]]
 
 # Completes a key without a result. Released clients know no other reason that fits.
 UNAVAILABLE = encode_outcome(200, "size-exceeded", None)

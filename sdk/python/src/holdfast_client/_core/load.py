@@ -3,8 +3,6 @@
 The node says how much it takes, so nothing here estimates load. docs/internals/client-rules.md has the rules.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..errors import StoreError

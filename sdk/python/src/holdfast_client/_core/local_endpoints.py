@@ -4,8 +4,6 @@ Their reserves stay with a silent region for one send: if the region has only pa
 and another region would grant the next copy without a flag.
 """
 
-from __future__ import annotations
-
 from .wire import Granted
 
 # Names may contain ids. At least this many of the latest are kept.

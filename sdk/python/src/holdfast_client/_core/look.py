@@ -4,13 +4,11 @@ A failed call shows only that its own connection has failed. All requests share 
 handshakes slow the recovery of a store.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from ..errors import StoreError
 from . import wire
@@ -20,7 +18,7 @@ from .verdict import Finding
 from .view import Node
 
 # It returns `healthy` of a topology from a new connection, or raises `StoreError`.
-AskHealth: TypeAlias = Callable[[Node, Watch[Any]], Awaitable[bool]]
+type AskHealth = Callable[[Node, Watch[Any]], Awaitable[bool]]
 
 # So many have to fail before a look ends early. Behind a balancer, one connection may reach the dead node again.
 _CONNECTIONS = 8

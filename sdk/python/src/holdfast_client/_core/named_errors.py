@@ -1,17 +1,14 @@
 """`release_for` and `lapse_for`: what the class of an exception states about the effect of a job."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Generator
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal
 
 from ..execution import Execution
 
-ErrorClasses: TypeAlias = type[Exception] | tuple[type[Exception], ...]
+type ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 
-E = TypeVar("E", bound=BaseException)
 
 _EXCLUDED_AT = "_holdfast_excluded_at_ns"
 # The jobs that are running, each with its classes and the time of its start.
@@ -51,7 +48,7 @@ def disposition_after(execution: Execution, error: object) -> Literal["released"
     return "released" if is_narrower else "lapses"
 
 
-def excluded(error: E) -> E:
+def excluded[E: BaseException](error: E) -> E:
     """Marks an error, so that `release_for` of no job that is running now applies to it.
 
     An order may have charged a card before its inner job fails to reach the mail server. If that error released the

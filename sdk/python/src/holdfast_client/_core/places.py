@@ -1,7 +1,5 @@
 """The places of calls on keys at one node, and the queue before them. `load` says how long a call may wait."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import OrderedDict

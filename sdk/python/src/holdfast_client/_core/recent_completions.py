@@ -4,8 +4,6 @@ A region confirms a completion before it has replicated it, so without this the 
 until it returns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

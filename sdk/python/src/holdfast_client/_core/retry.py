@@ -1,7 +1,5 @@
 """Backoff and retry budget, for calls of the store and of other services."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Background work that runs once a second, for as long as there is any."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Awaitable, Callable, Sequence

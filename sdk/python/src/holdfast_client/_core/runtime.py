@@ -4,8 +4,6 @@ The core is written once, as coroutines over `Runtime`. Under asyncio they suspe
 runtime blocks instead, so a coroutine never suspends, and `run_blocking` runs it to its end without an event loop.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -13,16 +11,15 @@ import os
 import socket
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..errors import StoreError
 
 if TYPE_CHECKING:
     from .places import Places
 
-T = TypeVar("T")
-Work: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
-Cancel: TypeAlias = Callable[[], object]
+type Work = Callable[[], Coroutine[Any, Any, object]]
+type Cancel = Callable[[], object]
 
 log = logging.getLogger("holdfast")
 
@@ -31,7 +28,7 @@ _CHECK_PERIOD = 0.05
 
 
 @dataclass(slots=True)
-class Watch(Generic[T]):
+class Watch[T]:
     """Ends a send before its timeout. While the runtime waits for the node, it calls `gives_up` at each `check_at`."""
 
     check_at: float
@@ -123,11 +120,11 @@ class Signal(Protocol):
 class Bridge(Protocol):
     """Lets handlers of both kinds call the store: frameworks run `def` and `async def` behind one middleware."""
 
-    def call_from_thread(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call_from_thread[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Runs work for a caller that may block."""
         ...
 
-    async def call_from_task(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def call_from_task[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Runs work for a caller on an event loop."""
         ...
 
@@ -171,14 +168,14 @@ class Runtime(Protocol):
         """Waits for background work. Returns whether it ended in time."""
         ...
 
-    async def detach(self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
+    async def detach[T](self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
         """Runs work to its end even if the caller is cancelled. `abandon` then gets the result."""
         ...
 
     def bridge(self) -> Bridge: ...
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends."""
     try:
         coroutine.send(None)
@@ -196,7 +193,7 @@ def surroundings() -> object:
     return os.getpid(), socket.socket
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that is made anew after a fork or a patching, so that no socket, thread or lock from before is used."""
 
     def __init__(self, make: Callable[[], T]) -> None:

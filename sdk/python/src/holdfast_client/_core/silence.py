@@ -5,8 +5,6 @@ the client is paused, its network is down, or all nodes are distant or busy. So 
 answered a question that was asked much later than its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The calls of the store's API."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What the gate needs to know of a failed Reserve. The error cannot carry it: applications get and copy errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

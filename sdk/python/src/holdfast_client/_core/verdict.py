@@ -3,8 +3,6 @@
 Every SDK has the same function, and tests it with sdk/conformance/vectors/gate.json.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from typing import NamedTuple

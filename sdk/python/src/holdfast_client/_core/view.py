@@ -1,7 +1,5 @@
 """The client's view of its cluster. All of it is a hint, except the log positions, which only grow."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

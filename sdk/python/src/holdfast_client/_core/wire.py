@@ -1,20 +1,18 @@
 """The JSON of the store's HTTP API. A decoder raises one of `MALFORMED` for a response that it does not understand."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 from .. import model
 from ..errors import StoreError
 from .runtime import NodeError, Reply
 from .verdict import PeekAnswer
 
-Json: TypeAlias = Mapping[str, Any]
+type Json = Mapping[str, Any]
 
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
 # An intermediary that answers with one of these has not passed the request on.

@@ -4,8 +4,6 @@ A Reserve that failed as indefinite may be granted all the same. Its nonce belon
 returned no grant. So a grant for this nonce was never executed, and releasing it leaves earlier attempts as they are.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

@@ -1,14 +1,11 @@
 """Classifies a request by its head, and describes it for the store."""
 
-from __future__ import annotations
-
 import email.utils
 import hashlib
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
-from typing import TypeAlias
+from datetime import UTC, datetime
 
 from ..keys import InvalidKeyError, parse_header_value
 from ..model import Headers
@@ -45,7 +42,7 @@ class KeyHeader:
     line: str
 
 
-FoundKey: TypeAlias = KeyHeader | Refusal | None
+type FoundKey = KeyHeader | Refusal | None
 
 
 def admit(head: Head, rules: EffectiveRules, methods: Collection[str], unix_time: float) -> FoundKey:
@@ -124,7 +121,7 @@ def imf_fixdate(text: str) -> float | None:
     if not (found and parts):
         return None
     try:
-        minute = datetime(*parts[:5], tzinfo=timezone.utc)
+        minute = datetime(*parts[:5], tzinfo=UTC)
     except ValueError:
         return None
     is_exact = email.utils.format_datetime(minute, usegmt=True) == f"{found[1]}:00 GMT"

@@ -1,11 +1,8 @@
 """The body of an ASGI request: buffered, then given to the application."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 from .._core.runtime import log
 from . import problems
@@ -14,7 +11,7 @@ from .engine import Admitted, Arrival
 from .protected import ProtectedRequest
 from .request_body import RequestBody
 
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
+type Receive = Callable[[], Awaitable[Message]]
 
 # Starlette's `is_disconnected` cancels its read at once. A read that is cancelled after more seconds has timed out.
 _POLL_LIMIT = 0.1
@@ -120,7 +117,7 @@ class Incoming(_Reader):
             while not self.request.is_whole:
                 await self._receive_rest()
 
-        with contextlib.suppress(asyncio.TimeoutError, OSError):
+        with contextlib.suppress(OSError):
             await asyncio.wait_for(read(), timeout)
 
     def close(self) -> None:

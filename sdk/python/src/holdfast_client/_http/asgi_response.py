@@ -1,12 +1,10 @@
 """The response of an ASGI application, on its way through the recorder to the caller."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from .._core.runtime import Cancel
 from ..model import Headers
@@ -18,8 +16,8 @@ from .recorder import RETURN_TIMEOUT, Opening, Recorder
 if TYPE_CHECKING:
     from .asgi_request import Incoming
 
-Message: TypeAlias = MutableMapping[str, Any]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
+type Message = MutableMapping[str, Any]
+type Send = Callable[[Message], Awaitable[None]]
 
 START, BODY = "http.response.start", "http.response.body"
 # A router's `app` can lead back to the router.

@@ -1,7 +1,5 @@
 """A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -1,13 +1,11 @@
 """What the WSGI and the Django middleware share: bodies that are files and iterators."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlsplit
 
 from .._core.runtime import run_blocking
@@ -20,8 +18,6 @@ from .recorder import Opening, Recorder
 from .request_body import RequestBody
 from .request_count import RequestCount, is_bodiless
 from .upload import Upload
-
-T = TypeVar("T")
 
 _READ_BYTES = 64 * 1024
 _CONTENT = ("CONTENT_TYPE", "CONTENT_LENGTH")
@@ -204,7 +200,7 @@ class Binding:
         self._execution = execution
         self._step: Any = None
 
-    def run(self, function: Callable[..., T], *args: Any) -> T:
+    def run[T](self, function: Callable[..., T], *args: Any) -> T:
         with bound(EXECUTION, self._execution), bound(STEP, self._step):
             try:
                 return function(*args)
@@ -267,7 +263,7 @@ class ResponsePump:
             raise
         run_blocking(self._recorder.write(b"", is_last=True))
 
-    def run(self, function: Callable[..., T], *args: Any) -> T:
+    def run[T](self, function: Callable[..., T], *args: Any) -> T:
         """Runs code of the application after its response has begun."""
         try:
             return self._binding.run(function, *args)

@@ -1,15 +1,13 @@
 """Who has sent a request: its credentials and its host name. Only their digest leaves the service."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from ..model import Headers
 
-Kind: TypeAlias = Literal["secret", "identity", "neutral"]
+type Kind = Literal["secret", "identity", "neutral"]
 
 _NEVER = tuple("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-".split())
 _SECRET = frozenset(

@@ -1,7 +1,5 @@
 """The contracts of endpoints, cached by tenant and endpoint."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ They are credentials, so they are stored under a reserved name, which other read
 hides from operators.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from ..model import Envelope, Headers

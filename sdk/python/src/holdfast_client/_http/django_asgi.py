@@ -5,16 +5,15 @@ where it comes from, so Django is kept from learning of the hang-up. Daphne canc
 seconds later, so only a cancellation before a hang-up ends a view.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
+import inspect
 import threading
 from collections.abc import Callable
 from typing import Any
 
-from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.handlers.asgi import ASGIHandler, ASGIRequest
 from django.http import HttpRequest, StreamingHttpResponse
 from django.http.response import HttpResponseBase
@@ -98,7 +97,7 @@ class ShieldedView:
                 self._was_cancelled = True
                 if (connection := _CONNECTION.get()) and connection.has_hung_up:
                     continue
-                if not request.resolver_match or iscoroutinefunction(request.resolver_match.func):
+                if not request.resolver_match or inspect.iscoroutinefunction(request.resolver_match.func):
                     task.cancel()
         response, variables = task.result()
         # Outer middleware sees what the view has set, such as the language, as if both ran in one task.

@@ -1,12 +1,9 @@
 """One middleware: it classifies requests, and has the state and the limits that they share."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from .._core.grant import KeepAlive
@@ -42,8 +39,7 @@ from .request_count import RequestCount
 from .rules import EffectiveRules, Rules, WebhookKind, key_header
 from .webhooks import UnverifiedWebhook, Webhook
 
-R = TypeVar("R")
-KeySource: TypeAlias = HeaderKey | FormKey | BodyKey | Webhook | UnverifiedWebhook
+KeySource = HeaderKey | FormKey | BodyKey | Webhook | UnverifiedWebhook
 
 _LAST_EXTENSION_LIMIT = 2.0
 _FAILURE_LOG_PERIOD = 60.0
@@ -257,7 +253,7 @@ class Admitted:
         )
 
 
-class Engine(Generic[R]):
+class Engine[R]:
     """`R` is the request of a framework, which only the functions of the application look at."""
 
     def __init__(

@@ -1,17 +1,15 @@
 """Encodes a response for the store and decodes it, and writes the headers that say what happened to its key."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from ..model import Envelope, Headers
 from .rules import HEADER_NAME, EffectiveRules, is_never_stored
 
-Unavailable: TypeAlias = Literal["size-exceeded", "streaming"]
-Status: TypeAlias = Literal["executed", "replayed", "released", "unknown", "unrecorded", "unprotected"]
+type Unavailable = Literal["size-exceeded", "streaming"]
+type Status = Literal["executed", "replayed", "released", "unknown", "unrecorded", "unprotected"]
 
 _UNAVAILABLE = "holdfast-replay-unavailable"
 _SHA256 = "holdfast-body-sha256"

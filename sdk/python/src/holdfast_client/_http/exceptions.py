@@ -1,7 +1,5 @@
 """What an exception says about a response: a framework's own answer, or the status that another service has sent."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the status of a gRPC-Web call, and what it corresponds to in HTTP. Even a failure has the HTTP status 200."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -1,7 +1,5 @@
 """Keys that are not in the header of the profile: in another header, in a form, or in members of a JSON body."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence
@@ -102,7 +100,7 @@ class BodyKey:
             return Refusal("key-invalid", f"{READ_FROM} the body: send at most {max_bytes} bytes")
         try:
             document = _parse(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return Refusal("key-invalid", f"{READ_FROM} the body: send uncompressed JSON in UTF-8")
         values: list[str] = []
         for member in self._members:

@@ -1,7 +1,5 @@
 """A memory budget for bodies. One that arrives slowly is evicted when others need its memory."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

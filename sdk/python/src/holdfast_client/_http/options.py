@@ -1,7 +1,5 @@
 """The options that all middleware takes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, TypedDict

@@ -1,7 +1,5 @@
 """Calls of other services: which key they get, and when they are sent again."""
 
-from __future__ import annotations
-
 import contextlib
 import email.utils
 import functools
@@ -211,7 +209,7 @@ def retry_after(value: str, unix_time: float) -> float:
     try:
         date = email.utils.parsedate_tz(value)
         return max(email.utils.mktime_tz(date) - unix_time, 0.0) if date else 0.0
-    except (ValueError, OverflowError, LookupError):
+    except ValueError, OverflowError, LookupError:
         return 0.0
 
 

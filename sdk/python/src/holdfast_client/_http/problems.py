@@ -1,7 +1,5 @@
 """Responses that do not come from the application: problems (RFC 9457), each with a page in the error reference."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A protected request, from its body to the decision of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from .._core.gate import Gate

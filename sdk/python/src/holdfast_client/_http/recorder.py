@@ -3,8 +3,6 @@
 Nothing is recorded before the body has ended: an application may do its work while it writes that.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The redirect releases the key, and the request that follows it takes the key for
 address then differs from that request. The redirect is therefore stored under a child key, with its own request.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Buffers the body of a request, within the limits of size, time and memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

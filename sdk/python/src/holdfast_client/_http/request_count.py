@@ -1,7 +1,5 @@
 """Counts one request for the traffic reports: its arrival, its verdict, and whether it repeats one without a key."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 

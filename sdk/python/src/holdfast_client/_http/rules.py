@@ -1,19 +1,16 @@
 """Rules of an endpoint: the store's contract, with the overrides of the middleware."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal
 
 from ..model import Contract
 
-T = TypeVar("T")
-Stage: TypeAlias = Literal["off", "observe", "optional", "required", "strict"]
-Profile: TypeAlias = Literal["default", "ietf", "stripe", "oasis"]
-WebhookKind: TypeAlias = Literal["signed", "unverified"]
-Ending: TypeAlias = Literal["stored", "stored_failure", "refused", "released", "failed", "lapses"]
+type Stage = Literal["off", "observe", "optional", "required", "strict"]
+type Profile = Literal["default", "ietf", "stripe", "oasis"]
+type WebhookKind = Literal["signed", "unverified"]
+type Ending = Literal["stored", "stored_failure", "refused", "released", "failed", "lapses"]
 """What happens to a key. `stored_failure`: stored, and marked as an unknown outcome. `refused`: stored for the caller's
 credentials only. `failed`: the lease ends at once. `lapses`: it runs out."""
 
@@ -238,5 +235,5 @@ def _with_webhook_defaults(rules: Rules) -> Rules:
     )
 
 
-def _first(value: T | None, default: T) -> T:
+def _first[T](value: T | None, default: T) -> T:
     return default if value is None else value

@@ -3,8 +3,6 @@
 It uses a key of its own, so nothing from this stage is replayed once the endpoint is protected.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Keeps the keys of calls without a final answer, so that a retry loop above the outgoing client repeats nothing."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

@@ -1,7 +1,5 @@
 """Follows how the application reads the part of a request's body that was not buffered."""
 
-from __future__ import annotations
-
 import hashlib
 
 

@@ -1,7 +1,5 @@
 """Webhooks: how each sender signs a delivery, and where it puts its id."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re

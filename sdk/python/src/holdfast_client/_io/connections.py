@@ -1,7 +1,5 @@
 """What the connections of both runtimes share: their pool, and what a failure means for a call."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
@@ -12,7 +10,7 @@ import ssl
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 from .._core.places import Bulkhead
@@ -84,10 +82,7 @@ class Connection(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=Connection)
-
-
-class Pool(Generic[C]):
+class Pool[C: Connection]:
     """Counts calls against `max_connections`, and keeps idle connections, the most recently used one last."""
 
     def __init__(self, limit: int, counts_keys: bool = False) -> None:

@@ -1,7 +1,5 @@
 """Reads files with credentials, as editors and shells of any system save them. Errors never quote a file."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import errno

@@ -3,18 +3,14 @@
 Each protected request makes two calls. Through httpx they take more processor time than everything else together.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Generator
-from typing import TypeVar
 
 from .._core.runtime import Reply, Send
 
-T = TypeVar("T")
 # It yields whenever it needs more bytes.
-Reading = Generator[None, None, T]
+type Reading[T] = Generator[None, None, T]
 
 _MAX_HEAD_BYTES = 64 * 1024
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024

@@ -1,13 +1,10 @@
 """How one event loop reaches its nodes: with single requests, and with a session once calls have to wait."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias, TypeVar
 
 from .._core.places import Places
 from .._core.runtime import Reply, Send, Work
@@ -19,9 +16,8 @@ from .session import Session
 from .streams import Connection, connect
 from .timers import Timers
 
-P = TypeVar("P", bound=asyncio.Protocol)
 # The TLS settings, and the header with the token.
-Access: TypeAlias = tuple[ssl.SSLContext | None, list[tuple[str, str]]]
+type Access = tuple[ssl.SSLContext | None, list[tuple[str, str]]]
 
 # A function, a script or a quiet worker has no more calls in flight, and so keeps no session.
 _FEW_SINGLES = 2
@@ -69,7 +65,7 @@ class Links:
         finally:
             self.pool.end(send, route, connection, is_reusable=parser.is_reusable)
 
-    async def connect(self, route: Route, make: Callable[[], P], send: Send) -> tuple[P, float]:
+    async def connect[P: asyncio.Protocol](self, route: Route, make: Callable[[], P], send: Send) -> tuple[P, float]:
         """Also returns what is left of the send's time limit."""
         began = clock.now()
         began -= self.timers.blocked(began)
@@ -145,7 +141,7 @@ class _Link:
             if not await session.upgrade(request, timeout) and access == self.access:
                 self._refused_until = clock.now() + _REFUSAL
                 self.places.limit_singles(links.network.max_places)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             # Without a connection nothing is known about the node, and the next call that waits tries again.
             return
         finally:

@@ -4,20 +4,18 @@ asyncio would use the loop's default executor. If the application has filled tha
 node looks silent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
 import socket
 import threading
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from . import clock
 
 # What `socket.getaddrinfo` returns.
-Addresses: TypeAlias = Sequence[tuple[int, int, int, str, Any]]
+type Addresses = Sequence[tuple[int, int, int, str, Any]]
 
 # A burst of connections shares one thread. Later ones ask again, or one lost packet would hold them all up for seconds.
 _SHARED_FOR = 0.1

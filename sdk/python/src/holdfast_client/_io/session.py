@@ -1,7 +1,5 @@
 """One session in JSON: an upgraded connection with a call or an answer in each line. `links` decides when to use it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

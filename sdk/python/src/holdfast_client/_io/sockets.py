@@ -1,7 +1,5 @@
 """A blocking connection. Each wait for the node pauses for the watch of its send, so a late send needs no thread."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors
@@ -9,14 +7,12 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from .._core.runtime import Reply, Watch
 from . import clock
 from .connections import Route, failure_of_all, keep_alive
 from .http1 import ResponseParser
-
-T = TypeVar("T")
 
 
 class BlockingConnection:
@@ -106,7 +102,7 @@ def _connector(opened: socket.socket, address: Any) -> Callable[[], None]:
     return step
 
 
-def _wait(opened: socket.socket, step: Callable[[], T], deadline: float, watch: Watch[Any] | None) -> T:
+def _wait[T](opened: socket.socket, step: Callable[[], T], deadline: float, watch: Watch[Any] | None) -> T:
     while watch and watch.check_at < deadline:
         # A timeout of zero would make the socket non-blocking.
         opened.settimeout(min(max(watch.check_at - clock.now(), 0.001), _left(deadline)))

@@ -1,12 +1,10 @@
 """Connections on an event loop: how they are opened, and single requests on them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .._core.runtime import Reply, Send
 from . import clock
@@ -15,10 +13,8 @@ from .http1 import ProtocolError, ResponseParser, encode_request
 from .resolver import Addresses, Resolver
 from .timers import Timers
 
-P = TypeVar("P", bound=asyncio.Protocol)
 
-
-async def connect(
+async def connect[P: asyncio.Protocol](
     timers: Timers, resolver: Resolver, route: Route, make: Callable[[], P], timeout: float, send: Send
 ) -> P:
     """Raises `OSError` or `UnicodeError`, also if the watch gives the send up."""

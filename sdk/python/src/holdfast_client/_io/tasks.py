@@ -1,13 +1,11 @@
 """The runtime of `AsyncClient`: background work runs in asyncio tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from .._core.places import Places
 from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log
@@ -15,8 +13,6 @@ from . import clock
 from .connections import Network
 from .links import Links
 from .timers import Timers
-
-T = TypeVar("T")
 
 _MAX_TASKS = 65_536
 
@@ -75,7 +71,7 @@ class TaskRuntime:
             await asyncio.wait(others, timeout=deadline - clock.now())
         return not others
 
-    async def detach(self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
+    async def detach[T](self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
         def on_done(task: asyncio.Task[T]) -> None:
             if not task.cancelled() and task.exception() is None:
                 abandon(task.result())
@@ -115,12 +111,12 @@ class _Bridge:
         self._loop = loop
         self._thread = threading.get_ident()
 
-    def call_from_thread(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call_from_thread[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         if threading.get_ident() == self._thread:
             raise RuntimeError("this call would block the event loop: await acheckpoint, or use AsyncSaga")
         return asyncio.run_coroutine_threadsafe(work(), self._loop).result()
 
-    async def call_from_task(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def call_from_task[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return await work()
 
 
@@ -163,7 +159,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
-def _keep(tasks: set[asyncio.Task[Any]], task: asyncio.Task[T]) -> asyncio.Task[T]:
+def _keep[T](tasks: set[asyncio.Task[Any]], task: asyncio.Task[T]) -> asyncio.Task[T]:
     # An event loop has only weak references to its tasks.
     tasks.add(task)
     task.add_done_callback(tasks.discard)

@@ -1,13 +1,11 @@
 """The runtime of `Client`: every method blocks, and background work runs in threads."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from .._core.places import Places
 from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log, run_blocking
@@ -15,8 +13,6 @@ from . import clock
 from .connections import Network, Pool, send_failure
 from .http1 import ResponseParser, encode_request
 from .sockets import BlockingConnection
-
-T = TypeVar("T")
 
 _MAX_THREADS = 2048
 
@@ -76,7 +72,7 @@ class ThreadRuntime:
     async def settle(self, timeout: float) -> bool:
         return self._background.get().settle(timeout)
 
-    async def detach(self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
+    async def detach[T](self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
         return await work()
 
     def bridge(self) -> Bridge:
@@ -87,10 +83,10 @@ class ThreadRuntime:
 
 
 class _Bridge:
-    def call_from_thread(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call_from_thread[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return run_blocking(work())
 
-    async def call_from_task(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def call_from_task[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return await asyncio.to_thread(self.call_from_thread, work)
 
 

@@ -4,19 +4,15 @@ An application may block its loop for seconds. Plain timers would then fail call
 answers have arrived and could not be read, and the client would take a healthy node for an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
 import math
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from .._core.runtime import Watch
 from . import clock
-
-T = TypeVar("T")
 
 # While any limit runs, the timer fires at least this often. If it is late by more than `_BLOCK`, the loop was blocked.
 _PERIOD, _BLOCK = 0.1, 0.25
@@ -68,7 +64,7 @@ class Timers:
         if not self._running:
             self._heap.clear()
 
-    async def wait(
+    async def wait[T](
         self, future: asyncio.Future[T], timeout: float, deadline: float, watch: Watch[Any] | None = None
     ) -> T:
         limit = self.start(future, clock.now(), timeout, deadline, watch)

@@ -6,8 +6,6 @@ receipt. Reading the row again does not settle that: `SET LOCAL` ends with the t
 subtransaction that wrote the row, which any role can read on any connection.
 """
 
-from __future__ import annotations
-
 from .._receipt_table import WRITE
 from .database import Database
 

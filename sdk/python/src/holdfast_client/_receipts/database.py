@@ -1,13 +1,11 @@
 """What receipts need of a database, and its implementation for psycopg."""
 
-from __future__ import annotations
-
 import abc
 import functools
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, LiteralString
 
 from psycopg import AsyncConnection, AsyncRawCursor, Connection, RawCursor
 from psycopg.pq import TransactionStatus
@@ -15,12 +13,8 @@ from psycopg.rows import tuple_row
 
 from .._core.runtime import log
 
-if TYPE_CHECKING:
-    from typing_extensions import LiteralString
-
-T = TypeVar("T")
 # Returns whether a statement with these values has a row.
-Probe: TypeAlias = Callable[[str, Sequence[object]], bool]
+type Probe = Callable[[str, Sequence[object]], bool]
 
 
 class Database(abc.ABC):
@@ -34,7 +28,7 @@ class Database(abc.ABC):
         """Returns the rows of a statement whose parameters are `$1`, `$2` and so on."""
 
     @abc.abstractmethod
-    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
+    async def transaction[T](self, body: Callable[[], Awaitable[T]]) -> T:
         """Keeps what `body` writes if it returns, and undoes it if it raises."""
 
     @abc.abstractmethod
@@ -72,7 +66,7 @@ class Psycopg(Database):
         async with AsyncRawCursor(self._connection, row_factory=tuple_row) as async_cursor:
             return await (await async_cursor.execute(statement, values)).fetchall()
 
-    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
+    async def transaction[T](self, body: Callable[[], Awaitable[T]]) -> T:
         if isinstance(self._connection, Connection):
             with self._connection.transaction():
                 return await body()

@@ -1,17 +1,13 @@
 """Receipts on a connection of Django."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections, transaction
 
 from .database import Database, Probe, guard_connection, has_row, with_names
-
-T = TypeVar("T")
 
 _IS_WORKING = "_holdfast_is_working"
 
@@ -32,7 +28,7 @@ class Django(Database):
             cursor.execute(*with_names(statement, values, "%({})s"))
             return cursor.fetchall()
 
-    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
+    async def transaction[T](self, body: Callable[[], Awaitable[T]]) -> T:
         setattr(self._connection, _IS_WORKING, True)
         try:
             with transaction.atomic(self._connection.alias):

@@ -3,8 +3,6 @@
 A call that passes the execution owns it. Until there is one, a function in a thread pool may borrow it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Generator

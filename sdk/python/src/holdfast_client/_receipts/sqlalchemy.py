@@ -1,11 +1,9 @@
 """Receipts in a session of SQLAlchemy 2."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, event, text
 from sqlalchemy.exc import SQLAlchemyError
@@ -13,8 +11,6 @@ from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import await_only
 
 from .database import Database, Probe, has_row, is_idle, with_names
-
-T = TypeVar("T")
 
 _PENDING = "_holdfast_checks"
 
@@ -35,7 +31,7 @@ class SqlAlchemy(Database):
         self._connection = self._session.connection()
         return [tuple(row) for row in self._connection.execute(text(named), parameters)]
 
-    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
+    async def transaction[T](self, body: Callable[[], Awaitable[T]]) -> T:
         session = self._session
         # Also in a transaction of its own: a savepoint fails under AUTOCOMMIT, and keeps a failed flush from ending it.
         savepoint = session.begin_nested()
@@ -94,7 +90,7 @@ class SqlAlchemy(Database):
         state[_PENDING].append(check)
 
 
-def blocking(work: Callable[[], Awaitable[T]]) -> Callable[[], T]:
+def blocking[T](work: Callable[[], Awaitable[T]]) -> Callable[[], T]:
     """Returns `work` for use within `AsyncSession.run_sync`."""
     return lambda: await_only(work())
 

@@ -1,13 +1,11 @@
 """One attempt of a saga: it replays the journal, runs what is left, and undoes after a refusal."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any
 
 from .._core.jobs import is_pending
 from .._core.runtime import log
@@ -17,11 +15,9 @@ from ..execution import STEP, Execution, Step, bound, effects_of
 from ..model import Checkpoint, Disposition, Envelope, compact_json
 from .journal import Entry, Journal
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Do: TypeAlias = Callable[[Step], Awaitable[object]]
-Undo: TypeAlias = Callable[[Step, Any], Awaitable[object]]
-Write: TypeAlias = Callable[[Checkpoint], Awaitable[bool]]
+type Do = Callable[[Step], Awaitable[object]]
+type Undo = Callable[[Step, Any], Awaitable[object]]
+type Write = Callable[[Checkpoint], Awaitable[bool]]
 
 _MAX_STEP_NAME_BYTES = 128
 _TOO_LARGE = "the state of the operation is too large for a checkpoint"
@@ -36,7 +32,7 @@ _NOT_UNDONE = (
 )
 
 
-def as_async(function: Callable[P, T]) -> Callable[P, Awaitable[T]]:
+def as_async[**P, T](function: Callable[P, T]) -> Callable[P, Awaitable[T]]:
     """Wraps a blocking function for the core. The result never suspends."""
 
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -1,7 +1,5 @@
 """The state of a saga as its checkpoint has it. The format is the same in every language."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 proto/holdfast/v1/traffic.proto defines them, and attributes have the names of its fields.
 """
 
-from __future__ import annotations
-
 import bisect
 import threading
 from collections import OrderedDict

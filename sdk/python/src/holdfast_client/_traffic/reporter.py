@@ -3,8 +3,6 @@
 No request waits for a report, and no failure of the store leaves this module.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading
