@@ -214,7 +214,8 @@ def _replace_body(request: HttpRequest, head: Head, on_data: Callable[[bytes, bo
     if private.get("_read_started"):
         return None
     stream, length = private["_stream"], content_length(head.headers)
-    private["_stream"] = io.BufferedReader(body := Input(stream.read, length, on_data))
+    body = Input(stream.read, length, on_data)
+    private["_stream"] = body.reader()
     return body
 
 

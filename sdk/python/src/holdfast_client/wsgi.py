@@ -3,7 +3,6 @@
 import atexit
 import contextlib
 import http.client
-import io
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -150,9 +149,8 @@ class IdempotencyMiddleware:
         shadow = Shadow(admitted)
         cleanup.callback(shadow.finish, None)
         environ[_ON_EXCEPTION] = lambda: shadow.finish(None)
-        environ["wsgi.input"] = io.BufferedReader(
-            Input(environ["wsgi.input"].read, _length(admitted.head, environ), shadow.receive)
-        )
+        body = Input(environ["wsgi.input"].read, _length(admitted.head, environ), shadow.receive)
+        environ["wsgi.input"] = body.reader()
 
         def start_observed(status: str, headers: list[tuple[str, str]], exc_info: Any = None, /) -> Any:
             shadow.finish(int(status[:3]), headers)
@@ -218,7 +216,7 @@ def _fill(request: RequestBody, head: Head, environ: WSGIEnvironment) -> Input:
     """The next reader gets the body from its beginning."""
     body = Input(environ["wsgi.input"].read, _length(head, environ))
     body.fill(request)
-    environ["wsgi.input"] = io.BufferedReader(body)
+    environ["wsgi.input"] = body.reader()
     return body
 
 

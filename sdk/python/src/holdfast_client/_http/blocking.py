@@ -20,6 +20,9 @@ from .request_count import RequestCount, is_bodiless
 from .upload import Upload
 
 _READ_BYTES = 64 * 1024
+# A server's `read` waits for all the bytes that it is asked for. With Python's default of 128 KiB, a handler that reads
+# the beginning of a slow upload would wait for much that it does not need.
+_READ_AHEAD_BYTES = 8 * 1024
 _CONTENT = ("CONTENT_TYPE", "CONTENT_LENGTH")
 _KEY_HEADERS = ("idempotency-key", "repeatability-request-id")
 _VISIBLE = "".join(map(chr, range(0x21, 0x7F)))
@@ -97,6 +100,10 @@ class Input(io.RawIOBase):
         with contextlib.suppress(Exception):
             while self.upload and self._next_of(self.upload, _READ_BYTES) and time.monotonic() < deadline:
                 pass
+
+    def reader(self) -> io.BufferedReader[Input]:
+        """Returns the stream that the application reads."""
+        return io.BufferedReader(self, _READ_AHEAD_BYTES)
 
     def readable(self) -> bool:
         return True
