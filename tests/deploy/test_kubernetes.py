@@ -8,6 +8,7 @@ import textwrap
 import threading
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -145,8 +146,11 @@ class Cluster:
     def seal(self, pod: str, holdfast: Path, *keys: str) -> None:
         """Runs the commands of the guide, with an export that has these keys."""
         (self._directory / "restore.token").write_text(self._run_as_in_guide(pod, "token create restore"))
-        (self._directory / "bank.csv").write_text("key,effect\n" + "".join(f"{key},charge-{key}\n" for key in keys))
+        now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
+        rows = "".join(f"{key},charge-{key},{now}\n" for key in keys)
+        (self._directory / "bank.csv").write_text(f"key,effect,created\n{rows}")
         (seal,) = re.findall(r"^ +holdfast (reconcile .*)", GUIDE.read_text().replace("\\\n", ""), re.M)
+        seal = re.sub(r"--lost-at \S+", f"--lost-at {now}", seal)
         # `kubectl port-forward` also connects from within the network of the pod.
         run([*self.kubelet.pods[pod].host.prefix, holdfast, *shlex.split(seal)], cwd=self._directory)
 
@@ -317,7 +321,6 @@ def test_different_root_keys_fail_the_status(cluster: Cluster) -> None:
 
 def test_the_stand_in_notices_unreadable_secrets(cluster: Cluster) -> None:
     cluster.kubelet.apply(render(VALUES, {"nodes": 1, "pod": {"securityContext": {"fsGroup": None}}}))
-    cluster.init("holdfast-1")
     with pytest.raises(AssertionError, match=r"(?s)crash loop.*Permission denied"):
         cluster.kubelet.wait_until_ready()
 
