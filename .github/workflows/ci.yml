@@ -36,11 +36,8 @@ jobs:
           persist-credentials: false
           # The tests of released SDKs come from the commits of their releases.
           fetch-depth: 0
-      - uses: actions/setup-node@v5
-        with:
-          node-version: 26
-          package-manager-cache: false
-      # For SeaweedFS, and for a newer Go than Debian has.
+      - uses: ./.github/actions/languages
+      # For SeaweedFS.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -38,10 +38,7 @@ jobs:
         run: |
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml ||
             { echo "::error::$GITHUB_REF_NAME is not the version in Cargo.toml"; exit 1; }
-      - uses: actions/setup-node@v5
-        with:
-          node-version: 26
-          package-manager-cache: false
+      - uses: ./.github/actions/languages
       - uses: azure/setup-helm@v4
       - name: Build
         run: |
