@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"testing"
 
-	connectrpc "connectrpc.com/connect"
+	connectrpc "connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 	"github.com/gin-contrib/gzip"
 	"github.com/gin-gonic/gin"
 
@@ -17,35 +19,47 @@ import (
 	"holdfast.invalid/holdfast/internal/check"
 )
 
+var webCharge = connectrpc.Spec{Procedure: "/shop.v1.Charges/Charge", StreamType: connectrpc.StreamTypeServer}
+
 // webCharges ends a call with the code that its message names. It sends the status in the headers, unless the handler
 // has sent a message.
 func webCharges(sendsMessage bool) http.Handler {
-	return connectrpc.NewServerStreamHandler("/shop.v1.Charges/Charge",
-		func(ctx context.Context, request *connectrpc.Request[pb.Header], stream *connectrpc.ServerStream[pb.Header]) error {
-			text := "observed"
-			if e := holdfast.FromContext(ctx); e != nil {
-				text = fmt.Sprint(e.Number, e.PossibleDuplicate)
-			}
-			if sendsMessage {
-				stream.Send(&pb.Header{})
-			}
-			var code connectrpc.Code
-			if code.UnmarshalText([]byte(request.Msg.Name)) != nil {
-				return nil
-			}
-			return connectrpc.NewError(code, errors.New(text))
-		}, connectrpc.WithCompression("gzip", nil, nil))
+	server, mux := connectrpc.NewServer(), http.NewServeMux()
+	server.Register(connectrpc.Method{Spec: webCharge, Handler: func(ctx context.Context, _ connectrpc.Spec, stream connectrpc.ServerStream) error {
+		var request pb.Header
+		if err := stream.Receive(&request); err != nil {
+			return err
+		}
+		text := "observed"
+		if e := holdfast.FromContext(ctx); e != nil {
+			text = fmt.Sprint(e.Number, e.PossibleDuplicate)
+		}
+		if sendsMessage {
+			stream.Send(&pb.Header{})
+		}
+		var code connectrpc.Code
+		if code.UnmarshalText([]byte(request.Name)) != nil {
+			return nil
+		}
+		return connectrpc.NewError(code, text)
+	}})
+	connecthttp.Mount(mux, server, connecthttp.WithCompressors())
+	return mux
 }
 
 func callWeb(t *testing.T, address, code string) string {
-	request := connectrpc.NewRequest(&pb.Header{Name: code})
-	request.Header().Set("Idempotency-Key", code)
-	client := connectrpc.NewClient[pb.Header, pb.Header](http.DefaultClient, address+"/shop.v1.Charges/Charge", connectrpc.WithGRPCWeb())
-	stream := check.Must(client.CallServerStream(t.Context(), request))
+	ctx, call := connectrpc.NewClientContext(t.Context())
+	call.RequestHeader().Set("Idempotency-Key", code)
+	client := connectrpc.NewClient(connecthttp.NewTransport(http.DefaultClient, address, connecthttp.WithGRPCWeb()))
+	stream := check.Must(client.CallServerStream(ctx, webCharge, &pb.Header{Name: code}))
 	defer stream.Close()
-	for stream.Receive() {
+	for {
+		if err := stream.Receive(&pb.Header{}); errors.Is(err, io.EOF) {
+			return "ok"
+		} else if err != nil {
+			return err.Error()
+		}
 	}
-	return fmt.Sprint(stream.Err())
 }
 
 func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
@@ -72,7 +86,7 @@ func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
 				for code, retry := range retries {
 					check.Equal(t, []string{callWeb(t, address, code), callWeb(t, address, code)}, []string{code + ": 1 false", code + ": " + retry})
 				}
-				check.Equal(t, []string{callWeb(t, address, "ok"), callWeb(t, address, "ok")}, []string{"<nil>", "<nil>"})
+				check.Equal(t, []string{callWeb(t, address, "ok"), callWeb(t, address, "ok")}, []string{"ok", "ok"})
 			})
 		}
 	}

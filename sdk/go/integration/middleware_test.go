@@ -18,7 +18,8 @@ import (
 
 	"github.com/gin-gonic/gin"
 	"github.com/go-chi/chi/v5"
-	"github.com/labstack/echo/v4"
+	echo4 "github.com/labstack/echo/v4"
+	"github.com/labstack/echo/v5"
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/internal/check"
@@ -35,12 +36,27 @@ func TestRouters(t *testing.T) {
 	echoWith := func(used ...echo.MiddlewareFunc) http.Handler {
 		e := echo.New()
 		e.Use(used...)
-		e.POST("/pay/:id", func(c echo.Context) error { return c.String(201, charge(c.Request())) })
-		e.POST("/fail", func(echo.Context) error { return echo.ErrBadGateway })
+		e.POST("/pay/:id", func(c *echo.Context) error { return c.String(201, charge(c.Request())) })
+		e.POST("/fail", func(*echo.Context) error { return echo.ErrBadGateway })
 		return e
 	}
 	renderErrors := func(next echo.HandlerFunc) echo.HandlerFunc {
-		return func(c echo.Context) error {
+		return func(c *echo.Context) error {
+			if err := next(c); err != nil {
+				c.Echo().HTTPErrorHandler(c, err)
+			}
+			return nil
+		}
+	}
+	echo4With := func(used ...echo4.MiddlewareFunc) http.Handler {
+		e := echo4.New()
+		e.Use(used...)
+		e.POST("/pay/:id", func(c echo4.Context) error { return c.String(201, charge(c.Request())) })
+		e.POST("/fail", func(echo4.Context) error { return echo4.ErrBadGateway })
+		return e
+	}
+	renderErrors4 := func(next echo4.HandlerFunc) echo4.HandlerFunc {
+		return func(c echo4.Context) error {
 			if err := next(c); err != nil {
 				c.Error(err)
 			}
@@ -72,6 +88,16 @@ func TestRouters(t *testing.T) {
 		"echo with late errors": func(m *holdfast.Middleware) http.Handler { return echoWith(echo.WrapMiddleware(m.Handler)) },
 		"echo with late errors behind a writer": func(m *holdfast.Middleware) http.Handler {
 			return echoWith(echo.WrapMiddleware(func(next http.Handler) http.Handler {
+				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { m.Handler(next).ServeHTTP(outerWriter{w}, r) })
+			}))
+		},
+		"around echo 4": func(m *holdfast.Middleware) http.Handler { return m.Handler(echo4With()) },
+		"echo 4": func(m *holdfast.Middleware) http.Handler {
+			return echo4With(echo4.WrapMiddleware(m.Handler), renderErrors4)
+		},
+		"echo 4 with late errors": func(m *holdfast.Middleware) http.Handler { return echo4With(echo4.WrapMiddleware(m.Handler)) },
+		"echo 4 with late errors behind a writer": func(m *holdfast.Middleware) http.Handler {
+			return echo4With(echo4.WrapMiddleware(func(next http.Handler) http.Handler {
 				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { m.Handler(next).ServeHTTP(outerWriter{w}, r) })
 			}))
 		},

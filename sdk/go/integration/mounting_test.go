@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"strings"
 	"testing"
@@ -12,8 +13,10 @@ import (
 
 	"github.com/gin-gonic/gin"
 	"github.com/go-chi/chi/v5"
-	"github.com/labstack/echo/v4"
-	"github.com/labstack/echo/v4/middleware"
+	echo4 "github.com/labstack/echo/v4"
+	middleware4 "github.com/labstack/echo/v4/middleware"
+	"github.com/labstack/echo/v5"
+	"github.com/labstack/echo/v5/middleware"
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/internal/check"
@@ -114,10 +117,12 @@ func TestAResponsePastTheMiddlewareIsNotStoredAsAnEmptySuccess(t *testing.T) {
 }
 
 func TestEchoSendsNoSuccessThatIsNotStored(t *testing.T) {
-	e := echo.New()
-	e.Logger.SetOutput(io.Discard)
-	e.Use(middleware.Recover(), echo.WrapMiddleware(protection(store.Client(t), holdfast.Options{Lease: time.Hour, Wait: 2 * time.Second}).Handler))
-	e.POST("/", func(c echo.Context) error {
+	// What the handlers need of the contexts of both versions.
+	type echoContext interface {
+		Request() *http.Request
+		String(int, string) error
+	}
+	handle := func(c echoContext, header http.Header, notFound, tooManyRequests error) error {
 		execution := holdfast.FromContext(c.Request().Context())
 		switch {
 		case execution.Key == "panics":
@@ -127,22 +132,45 @@ func TestEchoSendsNoSuccessThatIsNotStored(t *testing.T) {
 		case execution.Key == "fails":
 			return io.EOF
 		case execution.Key == "missing":
-			return echo.ErrNotFound
+			return notFound
 		case execution.Number == 1:
-			c.Response().Header().Set("Retry-After", "1")
-			return echo.ErrTooManyRequests
+			header.Set("Retry-After", "1")
+			return tooManyRequests
 		}
 		return c.String(201, fmt.Sprint("flagged: ", execution.PossibleDuplicate))
-	})
-	address := serve(t, e)
-	for key, wants := range map[string][]string{
-		"panics":  {"500", "409 in-progress"},
-		"silent":  {"200 unknown", "500 replayed handler-failed"},
-		"fails":   {`500 executed {"message":"Internal Server Error"}`, "500 replayed handler-failed"},
-		"missing": {`404 executed {"message":"Not Found"}`, "404 replayed handler-failed"},
-		"limited": {`429 released {"message":"Too Many Requests"}`, "201 executed flagged: false"},
+	}
+	for name, mount := range map[string]func(*holdfast.Middleware) http.Handler{
+		"echo 4": func(m *holdfast.Middleware) http.Handler {
+			e := echo4.New()
+			e.Logger.SetOutput(io.Discard)
+			e.Use(middleware4.Recover(), echo4.WrapMiddleware(m.Handler))
+			e.POST("/", func(c echo4.Context) error {
+				return handle(c, c.Response().Header(), echo4.ErrNotFound, echo4.ErrTooManyRequests)
+			})
+			return e
+		},
+		"echo 5": func(m *holdfast.Middleware) http.Handler {
+			e := echo.New()
+			e.Logger = slog.New(slog.DiscardHandler)
+			e.Use(middleware.Recover(), echo.WrapMiddleware(m.Handler))
+			e.POST("/", func(c *echo.Context) error {
+				return handle(c, c.Response().Header(), echo.ErrNotFound, echo.ErrTooManyRequests)
+			})
+			return e
+		},
 	} {
-		check.Equal(t, []string{post(address, key), post(address, key)}, wants)
+		t.Run(name, func(t *testing.T) {
+			address := serve(t, mount(protection(store.Client(t), holdfast.Options{Lease: time.Hour, Wait: 2 * time.Second})))
+			for key, wants := range map[string][]string{
+				"panics":  {"500", "409 in-progress"},
+				"silent":  {"200 unknown", "500 replayed handler-failed"},
+				"fails":   {`500 executed {"message":"Internal Server Error"}`, "500 replayed handler-failed"},
+				"missing": {`404 executed {"message":"Not Found"}`, "404 replayed handler-failed"},
+				"limited": {`429 released {"message":"Too Many Requests"}`, "201 executed flagged: false"},
+			} {
+				check.Equal(t, []string{post(address, key), post(address, key)}, wants)
+			}
+		})
 	}
 }
 

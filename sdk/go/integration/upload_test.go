@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/gin-gonic/gin"
-	"github.com/labstack/echo/v4"
+	"github.com/labstack/echo/v5"
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/holdfastgin"
