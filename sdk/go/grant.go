@@ -77,11 +77,9 @@ type Grant struct {
 
 func (c *Client) newGrant(tenant, key string, granted *pb.Granted, sent time.Time) *Grant {
 	g := &Grant{
-		Attempt: Attempt{
-			Tenant: tenant, Key: key, Number: int(granted.Attempt), PossibleDuplicate: granted.PossibleDuplicate, Holds: granted.Holds,
-			Fencing: FencingToken{granted.Fencing.GetEpoch(), granted.Fencing.GetSequence()},
-			Token:   granted.Token, Lease: duration(granted.LeaseMs),
-		},
+		Tenant: tenant, Key: key, Number: int(granted.Attempt), PossibleDuplicate: granted.PossibleDuplicate, Holds: granted.Holds,
+		Fencing: FencingToken{granted.Fencing.GetEpoch(), granted.Fencing.GetSequence()},
+		Token:   granted.Token, Lease: duration(granted.LeaseMs),
 		client:   c,
 		startBy:  sent.Add(duration(granted.StartWithinMs)),
 		finishBy: sent.Add(duration(granted.FinishWithinMs)),

@@ -112,7 +112,7 @@ type observedWriter struct {
 }
 
 func newObservedWriter(x *exchange, upload *upload, outer wrapper) *observedWriter {
-	w, before := &observedWriter{statusWriter: statusWriter{wrapper: outer}, x: x}, outer.Header().Clone()
+	w, before := &observedWriter{wrapper: outer, x: x}, outer.Header().Clone()
 	w.beforeHeader = func() { w.judged = x.judge(w.status, w.Header(), before, upload) }
 	return w
 }

@@ -102,7 +102,7 @@ func TestTransportStopsWhenItsBudgetIsSpent(t *testing.T) {
 
 func TestTransportSendsChildKeys(t *testing.T) {
 	base := &scriptedBase{answers: []any{201}}
-	ctx := (&Execution{Attempt: Attempt{Key: "order-7"}}).attach(t.Context())
+	ctx := (&Execution{Key: "order-7"}).attach(t.Context())
 	for _, ctx := range []context.Context{ctx, WithStep(ctx, "a"), WithStep(WithStep(ctx, "a"), "b")} {
 		send(ctx, &Transport{Base: base}, "POST", http.NoBody)
 	}

@@ -82,7 +82,7 @@ func TestASecondUnnamedCallIsSentOnlyAfterAFailure(t *testing.T) {
 		"a refusal":            {[]any{400, 503, 201}, 3},
 	} {
 		t.Run(name, func(t *testing.T) {
-			base, ctx := &scriptedBase{answers: c.answers}, (&Execution{Attempt: Attempt{Key: "k"}}).attach(t.Context())
+			base, ctx := &scriptedBase{answers: c.answers}, (&Execution{Key: "k"}).attach(t.Context())
 			transport := &Transport{Base: base, Attempts: 1}
 			for range 4 {
 				(&http.Client{Transport: transport}).Do(check.Must(http.NewRequestWithContext(ctx, "POST", "http://bank.example/", strings.NewReader("7"))))
