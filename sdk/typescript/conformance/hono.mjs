@@ -1,4 +1,4 @@
-// The server under test for Hono 4, on Node.js.
+// The server under test for Hono 5, on Node.js.
 
 import { once } from "node:events";
 import { serve } from "@hono/node-server";

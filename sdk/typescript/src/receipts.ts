@@ -156,7 +156,7 @@ export class ReceiptWorker {
     if (!Number.isFinite(olderThanMs) || olderThanMs < 0) {
       throw new TypeError(`olderThanMs is ${olderThanMs}: write the retention of the keys`);
     }
-    for (let after = "", removed = 0; ; ) {
+    for (let after = "", removed = 0; ;) {
       const { rows } = await pool.query<{ key: string }>(table.LIST_OLD, [this.#tenant, after, olderThanMs / 1000]);
       if (rows.length === 0) return removed;
       const finished: string[] = [];

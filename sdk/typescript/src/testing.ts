@@ -4,7 +4,7 @@ import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import type { Socket } from "node:net";
 import { Client } from "./client/client.js";
-import { after, deferred, within } from "./platform/timers.js";
+import { after, within } from "./platform/timers.js";
 
 const START_LIMIT_MS = 60_000;
 const STOP_LIMIT_MS = 10_000;
@@ -47,7 +47,7 @@ export async function startStore(options: TestStoreOptions = {}): Promise<TestSt
   const child = spawn(binary, ["dev", "--listen", "127.0.0.1:0", "--health-listen", "127.0.0.1:0", ...args], {
     stdio: ["ignore", "pipe", "pipe"],
   });
-  const [ready, closed] = [deferred<string | undefined>(), deferred()];
+  const [ready, closed] = [Promise.withResolvers<string | undefined>(), Promise.withResolvers<void>()];
   let output = "";
   const collect = (text: string) => {
     output = (output + text).slice(-MAX_OUTPUT_LENGTH);

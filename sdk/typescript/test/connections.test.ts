@@ -6,7 +6,7 @@ import http from "node:http";
 import { type AddressInfo, createServer } from "node:net";
 import { test } from "node:test";
 import { Client } from "../src/index.js";
-import { deferred, sleep, within } from "../src/platform/timers.js";
+import { sleep, within } from "../src/platform/timers.js";
 import { eventually, failureOf, GRANTED, scriptedNode } from "./support.js";
 
 const RESERVE = { tenant: "shop", key: "k", digest: Uint8Array.of(1) };
@@ -55,7 +55,7 @@ for (const fetcher of [undefined, fetch]) {
 }
 
 test("over fetch, a call without a place to wait in gets its outcome before its wait ends", async () => {
-  const hasEnded = deferred();
+  const hasEnded = Promise.withResolvers<void>();
   let asked = 0;
   const node = await scriptedNode(({ body }) => {
     if (body.wait_ms) return hasEnded.promise.then(() => ({ outcome: "mismatch" }));

@@ -4,12 +4,12 @@ import assert from "node:assert/strict";
 import { createServer, type Server } from "node:http";
 import { createRequire } from "node:module";
 import { describe, test } from "node:test";
+import { handle } from "@hono/aws-lambda";
 import { createAdaptorServer } from "@hono/node-server";
 import compression from "compression";
 import express5, { type ErrorRequestHandler, type RequestHandler } from "express";
 import Fastify from "fastify";
 import { Hono } from "hono";
-import { handle } from "hono/aws-lambda";
 import { compress } from "hono/compress";
 import { timeout } from "hono/timeout";
 import * as forExpress from "../src/adapters/express.js";
@@ -19,11 +19,11 @@ import * as forWeb from "../src/adapters/web.js";
 import { Client, currentExecution, type Execution, newKey } from "../src/index.js";
 import { hex } from "../src/platform/bytes.js";
 import { sha256 } from "../src/platform/sha256.js";
-import { deferred } from "../src/platform/timers.js";
 import { eventually, GRANTED, problem, scriptedNode, serve, startStore } from "./support.js";
 
 const require = createRequire(import.meta.url);
 const express4: typeof express5 = require("express4");
+const Hono4: typeof Hono = require("hono4").Hono;
 const connectTimeout: (ms: number) => RequestHandler = require("connect-timeout");
 const logged: [string, unknown][] = [];
 const client = new Client({ nodes: [(await startStore()).address], log: (...entry) => logged.push(entry) });
@@ -40,7 +40,7 @@ const LEASE_MS = 600;
 
 /** A charge whose first attempt lasts until `finish`, and the calls of its key. */
 function slowCharge() {
-  const [key, gate, executions] = [newKey(), deferred(), [] as Execution[]];
+  const [key, gate, executions] = [newKey(), Promise.withResolvers<void>(), [] as Execution[]];
   return {
     key,
     finish: gate.resolve,
@@ -206,58 +206,64 @@ test("Fastify: after handlerTimeout the key is held until the handler ends", asy
   assert.deepEqual([await charge.send(address), charge.flags()], ["200 executed paid", [false, true]]);
 });
 
-describe("Hono", { concurrency: true }, () => {
-  const serveHono = (app: Hono) => serve(createAdaptorServer({ fetch: app.fetch }) as Server);
+for (const [name, App] of Object.entries({ hono4: Hono4, hono5: Hono })) {
+  describe(name, { concurrency: true }, () => {
+    const serveHono = (app: Hono) => serve(createAdaptorServer({ fetch: app.fetch }) as Server);
 
-  test("after an earlier timeout the handler's response is stored, and a retry that timed out is not executed", async () => {
-    const [charge, protect] = [slowCharge(), forHono.idempotency(client, { rules: { leaseMs: LEASE_MS } })];
-    const app = new Hono().use(compress({ threshold: 0, contentTypeFilter: () => true }), timeout(TIMEOUT_MS), protect);
-    app.post("/", async (c) => {
-      await charge.run();
-      c.header("location", "/1");
-      return c.json({ id: 1 }, 201);
+    test("after an earlier timeout the handler's response is stored, and a retry that timed out is not executed", async () => {
+      const [charge, protect] = [slowCharge(), forHono.idempotency(client, { rules: { leaseMs: LEASE_MS } })];
+      const app = new App().use(
+        compress({ threshold: 0, contentTypeFilter: () => true }),
+        timeout(TIMEOUT_MS),
+        protect,
+      );
+      app.post("/", async (c) => {
+        await charge.run();
+        c.header("location", "/1");
+        return c.json({ id: 1 }, 201);
+      });
+      const address = await serveHono(app);
+      assert.equal(await charge.send(address), "504 null Gateway Timeout");
+      assert.equal(await charge.send(address), "504 null Gateway Timeout");
+      charge.finish();
+      assert.equal(await protect.settle(), 0);
+      const replay = await fetch(`http://${address}/`, initOf(charge.key));
+      assert.deepEqual(
+        [replay.headers.get("location"), await shown(replay), charge.flags()],
+        ["/1", '201 replayed {"id":1}', [false]],
+      );
     });
-    const address = await serveHono(app);
-    assert.equal(await charge.send(address), "504 null Gateway Timeout");
-    assert.equal(await charge.send(address), "504 null Gateway Timeout");
-    charge.finish();
-    assert.equal(await protect.settle(), 0);
-    const replay = await fetch(`http://${address}/`, initOf(charge.key));
-    assert.deepEqual(
-      [replay.headers.get("location"), await shown(replay), charge.flags()],
-      ["/1", '201 replayed {"id":1}', [false]],
-    );
-  });
 
-  test("a timeout whose answer the server has read leaves no rejected promise", async () => {
-    const [charge, protect] = [slowCharge(), forHono.idempotency(client)];
-    const app = new Hono().use(timeout(TIMEOUT_MS), protect);
-    const address = await serveHono(app.post("/", (c) => charge.run().then(() => c.text("paid", 201))));
-    assert.equal(await charge.send(address), "504 null Gateway Timeout");
-    charge.finish();
-    assert.deepEqual([await protect.settle(), await charge.send(address)], [0, "201 replayed paid"]);
-  });
+    test("a timeout whose answer the server has read leaves no rejected promise", async () => {
+      const [charge, protect] = [slowCharge(), forHono.idempotency(client)];
+      const app = new App().use(timeout(TIMEOUT_MS), protect);
+      const address = await serveHono(app.post("/", (c) => charge.run().then(() => c.text("paid", 201))));
+      assert.equal(await charge.send(address), "504 null Gateway Timeout");
+      charge.finish();
+      assert.deepEqual([await protect.settle(), await charge.send(address)], [0, "201 replayed paid"]);
+    });
 
-  test("a grant that comes after the timeout is released", async () => {
-    const [charge, protect] = [slowCharge(), forHono.idempotency(client)];
-    const app = new Hono().use(timeout(TIMEOUT_MS), protect);
-    const address = await serveHono(
-      app.post("/", (c) => charge.run().then(() => c.text("later", 429, { "retry-after": "1" }))),
-    );
-    for (const _send of [1, 2]) assert.equal(await charge.send(address), "504 null Gateway Timeout");
-    charge.finish();
-    assert.deepEqual([await protect.settle(), await stateOf(charge.key), charge.flags()], [0, "released", [false]]);
-  });
+    test("a grant that comes after the timeout is released", async () => {
+      const [charge, protect] = [slowCharge(), forHono.idempotency(client)];
+      const app = new App().use(timeout(TIMEOUT_MS), protect);
+      const address = await serveHono(
+        app.post("/", (c) => charge.run().then(() => c.text("later", 429, { "retry-after": "1" }))),
+      );
+      for (const _send of [1, 2]) assert.equal(await charge.send(address), "504 null Gateway Timeout");
+      charge.finish();
+      assert.deepEqual([await protect.settle(), await stateOf(charge.key), charge.flags()], [0, "released", [false]]);
+    });
 
-  test("a handler that a queue calls in another async context is no timeout", async () => {
-    const [queued, app] = [deferred<() => void>(), new Hono().use(forHono.idempotency(client))];
-    app.use(compress({ threshold: 0 }), (_c, next) => new Promise((done) => queued.resolve(() => done(next()))));
-    const address = await serveHono(app.post("/", (c) => c.text("paid", 201)));
-    const sending = slowCharge().send(address);
-    (await queued.promise)();
-    assert.equal(await sending, "201 executed paid");
+    test("a handler that a queue calls in another async context is no timeout", async () => {
+      const [queued, app] = [Promise.withResolvers<() => void>(), new App().use(forHono.idempotency(client))];
+      app.use(compress({ threshold: 0 }), (_c, next) => new Promise((done) => queued.resolve(() => done(next()))));
+      const address = await serveHono(app.post("/", (c) => c.text("paid", 201)));
+      const sending = slowCharge().send(address);
+      (await queued.promise)();
+      assert.equal(await sending, "201 executed paid");
+    });
   });
-});
+}
 
 describe("Request to Response", () => {
   test("a body that fails before its first byte stores no success", async () => {
@@ -276,7 +282,7 @@ describe("Request to Response", () => {
   });
 
   test("the lease is cut after an extension that is in flight, and a release is the handler's word", async () => {
-    const [extending, answer, order] = [deferred(), deferred(), [] as string[]];
+    const [extending, answer, order] = [Promise.withResolvers<void>(), Promise.withResolvers<void>(), [] as string[]];
     const node = await scriptedNode(async ({ path, body, res }) => {
       if (path === "/v1/reserve") return { ...GRANTED, lease_ms: 45_000 };
       if (path === "/v1/release") return order.push("release") && { outcome: "released" };
@@ -321,7 +327,7 @@ describe("AWS Lambda: nothing is left to do when a handler that waits for settle
       const app = express5().use(protect, express5.text(), (req, res) => res.send(req.body ? LARGE : "small"));
       return { protect, invoke: require("serverless-http")(app) };
     },
-    "hono/aws-lambda"() {
+    "@hono/aws-lambda"() {
       const protect = forHono.idempotency(client, options);
       const app = new Hono().use(protect).post("/", async (c) => c.text((await c.req.text()) ? LARGE : "small"));
       return { protect, invoke: handle(app) };

@@ -5,7 +5,6 @@ import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { idempotency } from "../src/adapters/web.js";
 import { Client, type ClientOptions, parseKey } from "../src/index.js";
-import { deferred } from "../src/platform/timers.js";
 import { closedAddress, eventually, failureOf, GRANTED, problem, type Received, scriptedNode } from "./support.js";
 
 const RESERVE = { tenant: "shop", key: "k", digest: Uint8Array.of(1) };
@@ -100,7 +99,7 @@ for (const [transport, fetcher] of [
     });
 
     test("a grant that arrives after its call was aborted is released", async () => {
-      const [controller, aborted] = [new AbortController(), deferred()];
+      const [controller, aborted] = [new AbortController(), Promise.withResolvers<void>()];
       const node = await scriptedNode(async ({ path }) => {
         controller.abort(new Error("stop"));
         await aborted.promise;

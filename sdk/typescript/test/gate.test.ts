@@ -14,7 +14,7 @@ import { isOwnError } from "../src/client/own-errors.js";
 import type { Finding } from "../src/client/verdict.js";
 import { Client, type ClientOptions, HoldfastError } from "../src/index.js";
 import { now } from "../src/platform/clock.js";
-import { deferred, within } from "../src/platform/timers.js";
+import { within } from "../src/platform/timers.js";
 import {
   atEnd,
   eventually,
@@ -210,7 +210,7 @@ for (const [name, connects] of [
   test(`${name} that no request waits for keeps no process alive`, async () => {
     // Without a topology, the Reserve starts a refresh. With one, it starts a look when it is late. The node leaves that
     // request open, and answers the Reserve only after it has arrived.
-    const asked = deferred();
+    const asked = Promise.withResolvers<void>();
     let topologies = 0;
     const node = await serve((req, res) => {
       if (req.url !== "/v1/topology") void asked.promise.then(() => res.end(JSON.stringify({ outcome: "mismatch" })));

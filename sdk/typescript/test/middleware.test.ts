@@ -20,7 +20,6 @@ import * as forHono from "../src/adapters/hono.js";
 import * as forWeb from "../src/adapters/web.js";
 import { Client, type Contract, currentExecution, executionOf, newKey } from "../src/index.js";
 import { ContractCache } from "../src/middleware/contracts.js";
-import { deferred } from "../src/platform/timers.js";
 import { atEnd, eventually, serve, startStore, textOf } from "./support.js";
 
 const express4: typeof express5 = createRequire(import.meta.url)("express4");
@@ -40,7 +39,7 @@ const recordOf = (key: string) => client.lookup("default", key);
 for (const [name, express] of Object.entries({ express4, express5 })) {
   describe(name, () => {
     test("a caller that hangs up before the body is parsed stops neither the parser nor a piped response", async () => {
-      const [key, begun, hungUp] = [newKey(), deferred(), deferred()];
+      const [key, begun, hungUp] = [newKey(), Promise.withResolvers<void>(), Promise.withResolvers<void>()];
       const app = express().use(forExpress.idempotency(client));
       app.use((req, _res, next) => {
         req.socket.once("close", () => setImmediate(() => next(void hungUp.resolve())));
@@ -231,7 +230,7 @@ describe("Request to Response", () => {
   });
 
   test("a late response is recorded for the retries", async () => {
-    const [key, late] = [newKey(), deferred<Response>()];
+    const [key, late] = [newKey(), Promise.withResolvers<Response>()];
     const handler = forWeb.idempotency(client)((request) => {
       executionOf(request)?.setDisposition("lapses", { graceMs: 60_000, late: late.promise });
       return new Response("timeout", { status: 504 });
@@ -242,7 +241,7 @@ describe("Request to Response", () => {
   });
 
   test("a stop counts what it did not wait for, and holds its key", async () => {
-    const [key, finish, begun] = [newKey(), deferred<Response>(), deferred<() => number>()];
+    const [key, finish, begun] = [newKey(), Promise.withResolvers<Response>(), Promise.withResolvers<() => number>()];
     const protect = forWeb.idempotency(client, { maxProtected: 1, rules: { leaseMs: 5000, workAfterStopMs: 100_000 } });
     const handler = protect((request) => {
       begun.resolve(() => executionOf(request)?.remainingMs ?? 0);

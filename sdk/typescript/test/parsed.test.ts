@@ -16,6 +16,7 @@ import { Client, newKey } from "../src/index.js";
 import { serve, startStore } from "./support.js";
 
 const express4: typeof express5 = createRequire(import.meta.url)("express4");
+const Hono4: typeof Hono = createRequire(import.meta.url)("hono4").Hono;
 const client = new Client({ nodes: [(await startStore()).address], log() {} });
 const JSON_TYPE = { "content-type": "application/json" };
 const FORM_TYPE = { "content-type": "application/x-www-form-urlencoded" };
@@ -92,16 +93,21 @@ test("Fastify behind a platform that parses with Express", async () => {
   );
 });
 
-test("Hono: the copy that it keeps is compared", async () => {
-  const behind = (read: (request: HonoRequest) => Promise<unknown>): Send => {
-    const app = new Hono().use((c, next) => read(c.req).then(next), forHono.idempotency(client));
-    app.post("/", async (c) => c.text(await c.req.text()));
-    return (init) => app.request("/", init);
-  };
-  for (const method of ["json", "text", "arrayBuffer", "blob", "parseBody"] as const) {
-    const send = behind((request) => (request[method] as () => Promise<unknown>)());
-    assert.deepEqual(await resultsOf(send, FORM_TYPE, "1", "1", "2"), COMPARED, method);
-  }
-  for (const read of [(request: HonoRequest) => request.formData(), (request: HonoRequest) => request.raw.text()])
-    assert.deepEqual(await resultsOf(behind(read), FORM_TYPE, "a=1"), ["body-consumed"]);
-});
+for (const [name, App] of Object.entries({ hono4: Hono4, hono5: Hono })) {
+  test(`${name}: the copy that it keeps is compared`, async () => {
+    const behind = (read: (request: HonoRequest) => Promise<unknown>): Send => {
+      const app = new App().use((c, next) => read(c.req).then(next), forHono.idempotency(client));
+      app.post("/", async (c) => c.text(await c.req.text()));
+      return (init) => app.request("/", init);
+    };
+    for (const method of ["json", "text", "arrayBuffer", "blob", "parseBody"] as const) {
+      const send = behind((request) => (request[method] as () => Promise<unknown>)());
+      assert.deepEqual(await resultsOf(send, FORM_TYPE, "1", "1", "2"), COMPARED, method);
+    }
+    const [afterRaw, afterForm] = [behind((request) => request.raw.text()), behind((request) => request.formData())];
+    assert.deepEqual(await resultsOf(afterRaw, FORM_TYPE, "a=1"), ["body-consumed"]);
+    // Only Hono 5 keeps the bytes of a form.
+    if (App === Hono4) assert.deepEqual(await resultsOf(afterForm, FORM_TYPE, "a=1"), ["body-consumed"]);
+    else assert.deepEqual(await resultsOf(afterForm, FORM_TYPE, "a=1", "a=1", "a=2"), COMPARED);
+  });
+}

@@ -8,7 +8,6 @@ import axios from "axios";
 import axiosRetry from "axios-retry";
 import ky from "ky";
 import * as holdfast from "../src/index.js";
-import { deferred } from "../src/platform/timers.js";
 import { SERVICES } from "./services.js";
 import { type Json, PACKAGE, startStore } from "./support.js";
 
@@ -22,7 +21,7 @@ const recipe = async (name: string) => (await import(`${pathToFileURL(join(PACKA
 
 /** A service whose first charge lasts until a retry has been executed or refused. */
 async function slowService() {
-  const [retried, charges] = [deferred(), [] as string[]];
+  const [retried, charges] = [Promise.withResolvers<void>(), [] as string[]];
   const charge = async (body: string) => {
     if (charges.push(body) === 1) await retried.promise;
     return 201;

@@ -8,7 +8,6 @@ import * as hono from "../src/adapters/hono.js";
 import * as web from "../src/adapters/web.js";
 import { Client, currentExecution, executionOf, newKey, Saga } from "../src/index.js";
 import { createFetch } from "../src/outgoing/fetch.js";
-import { deferred } from "../src/platform/timers.js";
 import { eventually, startStore } from "./support.js";
 
 const client = new Client({ nodes: [(await startStore()).address], log() {} });
@@ -17,7 +16,7 @@ const request = () => new Request("http://shop.test/", { method: "POST", headers
 
 /** Its first shipment waits until the test resolves `mayShip`. */
 function shop() {
-  const [isShipping, mayShip] = [deferred<void>(), deferred<void>()];
+  const [isShipping, mayShip] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
   const calls: string[] = [];
   const keys: (string | null)[] = [];
   const send = createFetch({

@@ -34,6 +34,14 @@ const withExpress =
 
 const respond = async (handler: Handler, body: string) => new Response(body, { status: await handler(body) });
 
+const withHono =
+  (App: typeof Hono): Service =>
+  (client, handler, ...layers) => {
+    const app = new App();
+    for (const options of layers) app.use(forHono.idempotency(client, options));
+    return serve(getRequestListener(app.all("/*", async (c) => respond(handler, await c.req.text())).fetch));
+  };
+
 export const SERVICES = {
   express4: withExpress(createRequire(import.meta.url)("express4")),
   express5: withExpress(express5),
@@ -44,11 +52,8 @@ export const SERVICES = {
     await app.ready();
     return serve(app.server);
   },
-  hono(client, handler, ...layers) {
-    const app = new Hono();
-    for (const options of layers) app.use(forHono.idempotency(client, options));
-    return serve(getRequestListener(app.all("/*", async (c) => respond(handler, await c.req.text())).fetch));
-  },
+  hono4: withHono(createRequire(import.meta.url)("hono4").Hono),
+  hono5: withHono(Hono),
   web(client, handler, ...layers) {
     const inner = async (request: Request) => respond(handler, await request.text());
     return serve(

@@ -11,7 +11,6 @@ import type { Member } from "../src/client/cluster-view.js";
 import { lineSplitter } from "../src/client/session.js";
 import { Withdrawals } from "../src/client/withdrawals.js";
 import { Client, type ClientOptions } from "../src/index.js";
-import { deferred } from "../src/platform/timers.js";
 import {
   atEnd,
   closedAddress,
@@ -115,7 +114,7 @@ test("a burst uses one session and few connections, and its script exits without
 });
 
 test("a refused upgrade fails no call, is remembered, and allows the client's limit of connections", async () => {
-  let [open, allOpen] = [0, deferred<object>()];
+  let [open, allOpen] = [0, Promise.withResolvers<object>()];
   const node = await scriptedNode(() => {
     if (++open === 20) allOpen.resolve(MISMATCH);
     return allOpen.promise;
@@ -123,7 +122,7 @@ test("a refused upgrade fails no call, is remembered, and allows the client's li
   const client = new Client({ nodes: [node.address], attempts: 1, connections: 20 });
   for (let round = 0; round < 2; round++) {
     await Promise.all(times(30, () => client.reserve(RESERVE)));
-    [open, allOpen] = [0, deferred()];
+    [open, allOpen] = [0, Promise.withResolvers<object>()];
   }
   assert.equal(node.upgrades.length, 1);
 });

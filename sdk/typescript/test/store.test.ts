@@ -15,7 +15,6 @@ import {
   Refused,
   Saga,
 } from "../src/index.js";
-import { deferred } from "../src/platform/timers.js";
 import {
   eventually,
   failureOf,
@@ -173,7 +172,7 @@ test("outgoing calls have the keys of their execution and step, and none after i
   const url = `http://${await serve(({ headers }, res) => res.end(seen.push([headers["idempotency-key"], headers["holdfast-fencing-token"]]) && ""))}/pay`;
   const send = createFetch();
   const post = async (init = {}) => (await send(`${url}?at=1`, { method: "POST", ...init })).status;
-  const [ended, later] = [deferred(), deferred<unknown>()];
+  const [ended, later] = [Promise.withResolvers<void>(), Promise.withResolvers<unknown>()];
   const saga = new Saga("calls", async (context) => {
     await post();
     await post({ step: "named" });
@@ -312,7 +311,11 @@ test("a key that two regions granted is compensated once", async () => {
     (await eu.compensate("eu", worker, undo)).map(({ status }) => status).join();
   assert.equal(await pass("one", () => assert.fail("the undo fails")), "failed");
   assert.equal(await pass("other", () => true), "skipped");
-  const [{ seen, send }, ended, later] = [noting("idempotency-key"), deferred(), deferred<unknown>()];
+  const [{ seen, send }, ended, later] = [
+    noting("idempotency-key"),
+    Promise.withResolvers<void>(),
+    Promise.withResolvers<unknown>(),
+  ];
   const undo = async () => {
     later.resolve(ended.promise.then(() => send("POST")));
     return (await send("POST")).ok;

@@ -10,7 +10,6 @@ import Fastify from "fastify";
 import * as forExpress from "../src/adapters/express.js";
 import * as forFastify from "../src/adapters/fastify.js";
 import { Client, newKey } from "../src/index.js";
-import { deferred } from "../src/platform/timers.js";
 import { resultOf, SERVICES } from "./services.js";
 import { eventually, serve, startStore } from "./support.js";
 
@@ -21,7 +20,7 @@ const begin = (res: ServerResponse) => res.writeHead(200, { "content-type": "tex
 
 /** Reads the first event of a stream, and then leaves if `leaves`. Returns the state in which the key ends. */
 async function endOf(handler: (res: ServerResponse, wasRead: Promise<void>) => unknown, leaves: boolean) {
-  const [key, wasRead] = [newKey(), deferred()];
+  const [key, wasRead] = [newKey(), Promise.withResolvers<void>()];
   const route: RequestHandler = (_req, res) => begin(res) && handler(res, wasRead.promise);
   const app = express().use(forExpress.idempotency(client, { rules })).post("/", route).use(endQuietly);
   const sent = request(`http://${await serve(app)}/`, { method: "POST", headers: { "idempotency-key": key } }).end();

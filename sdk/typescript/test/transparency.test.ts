@@ -50,6 +50,7 @@ const CHOICES = {
 type Case = { [Name in keyof typeof CHOICES]: (typeof CHOICES)[Name][number] };
 
 const express4: typeof express5 = createRequire(import.meta.url)("express4");
+const Hono4: typeof Hono = createRequire(import.meta.url)("hono4").Hono;
 const logged: unknown[] = [];
 const client = new Client({ nodes: [(await startStore()).address], log: (...entry) => logged.push(entry) });
 /** Set by middleware before and behind the one under test. */
@@ -131,14 +132,14 @@ async function webResponse(parsed: string): Promise<Response> {
   });
 }
 
-function honoServer(isProtected: boolean): Server {
+function honoServer(App: typeof Hono, isProtected: boolean): Server {
   const early: MiddlewareHandler = async (c, next) => {
     if (current.isReadEarly) await c.req.text();
     c.header("set-cookie", "early=1");
     await outer.run("outer", next);
     c.header("x-reason", c.res.statusText);
   };
-  const app = new Hono().use(early);
+  const app = new App().use(early);
   if (isProtected) app.use(forHono.idempotency(client));
   app.use((_c, next) => inner.run("inner", next));
   app.post("/", async (c) => webResponse(await c.req.text()));
@@ -184,7 +185,8 @@ const SERVERS: Record<string, (isProtected: boolean) => Server | Promise<Server>
   express4: (isProtected) => expressServer(express4, isProtected),
   express5: (isProtected) => expressServer(express5, isProtected),
   fastify: fastifyServer,
-  hono: honoServer,
+  hono4: (isProtected) => honoServer(Hono4, isProtected),
+  hono5: (isProtected) => honoServer(Hono, isProtected),
   web: webServer,
 };
 

@@ -17,7 +17,6 @@ import * as forFastify from "../src/adapters/fastify.js";
 import * as forHono from "../src/adapters/hono.js";
 import * as forWeb from "../src/adapters/web.js";
 import { Client, currentExecution, type Execution, type MiddlewareOptions, newKey } from "../src/index.js";
-import { deferred } from "../src/platform/timers.js";
 import { atEnd, eventually, serve, startStore } from "./support.js";
 
 const client = new Client({ nodes: [(await startStore()).address] });
@@ -76,7 +75,7 @@ const parse: Handler = (read) =>
 
 /** Sends half of a body, and waits until the handler runs. */
 async function beginUpload(service: Service, handler: Handler, options: MiddlewareOptions<unknown> = {}) {
-  const [key, executions, verdict] = [newKey(), [] as Execution[], deferred<string>()];
+  const [key, executions, verdict] = [newKey(), [] as Execution[], Promise.withResolvers<string>()];
   const rules = { maxRequestBytes: 1024, leaseMs: HOUR_MS, repeatable: true, ...options.rules };
   const address = await service({ ...options, rules, onVerdict: (event) => verdict.resolve(event.verdict) }, (read) => {
     executions.push(currentExecution() as Execution);
@@ -124,7 +123,7 @@ describe("uploads", { concurrency: true }, () => {
     });
 
     test(`${name}: a body may break before it is read, and a success is not stored either`, async () => {
-      const gate = deferred();
+      const gate = Promise.withResolvers<void>();
       const { upload, verdict } = await beginUpload(service, async (read) => {
         await gate.promise;
         await parse(read);
@@ -144,7 +143,7 @@ describe("uploads", { concurrency: true }, () => {
     test(`${name}: a response is stored if the body was not read, is too large, or the handler says so`, async () => {
       const choosing: Handler = (read) => parse(read).finally(() => currentExecution()?.setDisposition("stored"));
       for (const handler of [async () => 422, (read) => parse(read).then(() => 413), choosing] satisfies Handler[]) {
-        const gate = deferred();
+        const gate = Promise.withResolvers<void>();
         const { upload, verdict } = await beginUpload(service, (read) => handler(read).finally(() => gate.promise));
         await hangUp(upload);
         gate.resolve();
@@ -198,7 +197,7 @@ describe("uploads", { concurrency: true }, () => {
   });
 
   test("after a timeout, the late response to a broken body is not stored", async () => {
-    const timeout = deferred();
+    const timeout = Promise.withResolvers<void>();
     const service: Service = (options, handler) => {
       const app = express5().use(forExpress.idempotency(client, options));
       app.post("/", async (req, res) => {
@@ -230,7 +229,7 @@ describe("uploads", { concurrency: true }, () => {
     const protect = forWeb.idempotency(client, { rules: { maxRequestBytes: 1024 } });
     const count = protect(async ({ body }) => {
       const reader = body?.getReader({ mode: "byob" }) ?? assert.fail();
-      for (let bytes = 0; ; ) {
+      for (let bytes = 0; ;) {
         const { done, value } = await reader.read(new Uint8Array(1000));
         if (done) return Response.json(bytes);
         bytes += value.length;
@@ -241,7 +240,7 @@ describe("uploads", { concurrency: true }, () => {
   });
 
   test("HTTP/2 ends a broken body like a whole one, and its response is not stored", async () => {
-    const [reading, verdict] = [deferred(), deferred<string>()];
+    const [reading, verdict] = [Promise.withResolvers<void>(), Promise.withResolvers<string>()];
     const protect = forFastify.idempotency(client, {
       rules: { maxRequestBytes: 1024, repeatable: true },
       onVerdict: (event) => verdict.resolve(event.verdict),

@@ -8,7 +8,7 @@ export const api = ky.create({
     // A retry has the headers of the first try, so a key that is there has to stay.
     // Within a protected request or job, pass `execution.headersFor(step)` as headers: a random key ends with its attempt.
     beforeRequest: [
-      ({ method, headers }) => {
+      ({ request: { method, headers } }) => {
         if (["POST", "PATCH"].includes(method) && !headers.has("Idempotency-Key"))
           headers.set("Idempotency-Key", newKey());
       },

@@ -1,4 +1,4 @@
-// The middleware for Hono 4.
+// The middleware for Hono 4 and 5.
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 import type { StoreClient } from "../client/store-client.js";
@@ -64,7 +64,7 @@ export function idempotency<E extends Env = Env>(
   return Object.assign(handler, { settle: (limitMs?: number) => middleware.settle(limitMs) });
 }
 
-/** Hono keeps a body in the form in which it was read first. It would encode a form with a new boundary each time. */
+/** Hono 4 keeps a body only as it was read first, and would encode a form with a new boundary each time. */
 function hasKeptBody(context: Context): boolean {
   return ["arrayBuffer", "blob", "text", "json"].includes(Object.keys(context.req.bodyCache)[0] ?? "");
 }

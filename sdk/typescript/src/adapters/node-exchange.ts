@@ -10,7 +10,6 @@ import type { Log } from "../log.js";
 import type { Exchange, HeldResponse, RunningWork, Sink, TapEnd, Upload } from "../middleware/exchange.js";
 import { hex, toBytes } from "../platform/bytes.js";
 import { createSha256, sha256 } from "../platform/sha256.js";
-import { type Deferred, deferred } from "../platform/timers.js";
 import { lateResponse } from "./late-response.js";
 import { ResponseCapture, sendWhole } from "./node-response.js";
 import { NodeUpload } from "./node-upload.js";
@@ -49,13 +48,13 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   headers: HeaderLines = [];
   readonly rightOrder: string;
   readonly #framework: NodeFramework<Request>;
-  readonly #gone = deferred();
+  readonly #gone = Promise.withResolvers<void>();
   #isClosed = false;
   #capture: ResponseCapture | undefined;
   /** Stands for a body that was read before the middleware. */
   #parsedBody: Uint8Array | undefined;
   #runningHandlers = 0;
-  #handlersEnded: Deferred<void> | undefined;
+  #handlersEnded: PromiseWithResolvers<void> | undefined;
 
   constructor(framework: NodeFramework<Request>) {
     const { req, res } = framework;
@@ -160,7 +159,7 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
 
   async handlersEnded(): Promise<void> {
     if (this.#runningHandlers === 0) return;
-    this.#handlersEnded = deferred();
+    this.#handlersEnded = Promise.withResolvers<void>();
     await this.#handlersEnded.promise;
   }
 

@@ -9,7 +9,6 @@ import type { Marks } from "../http/headers.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import type { WholeResponse } from "../http/stored-response.js";
 import type { BodyEnd, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
-import { deferred } from "../platform/timers.js";
 
 type Method = (...args: unknown[]) => unknown;
 type Patched = "writeHead" | "write" | "end" | "flushHeaders" | "setHeader" | "addTrailers" | "destroy" | "emit";
@@ -45,10 +44,10 @@ export class ResponseCapture implements HeldResponse {
   isFromError = false;
   thrown: unknown;
   /** Resolves when the application has begun its response; with `undefined` if it destroyed it instead. */
-  readonly begun = deferred<HeldResponse | undefined>();
+  readonly begun = Promise.withResolvers<HeldResponse | undefined>();
   /** Resolves when the response is no longer held back. */
-  readonly released = deferred();
-  readonly #bodyEnd = deferred<BodyEnd>();
+  readonly released = Promise.withResolvers<void>();
+  readonly #bodyEnd = Promise.withResolvers<BodyEnd>();
   readonly bodyEnd = this.#bodyEnd.promise;
   readonly #res: Response;
   readonly #before: OutgoingHttpHeaders;

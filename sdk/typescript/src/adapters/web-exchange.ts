@@ -9,7 +9,7 @@ import { toResponse, type WholeResponse } from "../http/stored-response.js";
 import type { BodyEnd, Exchange, HeldResponse, Sink, TapEnd, Upload } from "../middleware/exchange.js";
 import { concat, hex, toBytes } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
-import { deferred, sleep } from "../platform/timers.js";
+import { sleep } from "../platform/timers.js";
 import { cloneOf, digestOf, WebUpload } from "./web-upload.js";
 
 /** What differs between frameworks. */
@@ -36,7 +36,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
   readonly headers: HeaderLines;
   readonly rightOrder: string;
   /** The response for the caller, or the exception of the application. `isOwn`: it is not the application's. */
-  readonly result = deferred<{ response: Response; isOwn?: boolean } | Promise<never>>();
+  readonly result = Promise.withResolvers<{ response: Response; isOwn?: boolean } | Promise<never>>();
   readonly #framework: WebFramework<Subject>;
   #held: HeldWebResponse | undefined;
   exception: unknown;
@@ -163,7 +163,7 @@ class HeldWebResponse implements HeldResponse {
   readonly headers: HeaderLines;
   readonly isFromError: boolean;
   readonly thrown: unknown;
-  readonly #bodyEnd = deferred<BodyEnd>();
+  readonly #bodyEnd = Promise.withResolvers<BodyEnd>();
   readonly bodyEnd = this.#bodyEnd.promise;
   readonly #response: Response;
   readonly #surroundings: Surroundings;
@@ -235,7 +235,7 @@ class HeldWebResponse implements HeldResponse {
       send(toResponse(head, response.body && concat(this.#chunks)));
       return "ended";
     }
-    const ended = deferred<BodyEnd>();
+    const ended = Promise.withResolvers<BodyEnd>();
     send(toResponse(head, this.#stream(observer, ended.resolve)));
     return ended.promise;
   }

@@ -211,7 +211,7 @@ export class Session {
 export function lineSplitter(maxBytes: number, onLine: (line: string) => void): (chunk: Buffer) => void {
   let [parts, bytes]: [Buffer[], number] = [[], 0];
   return (chunk) => {
-    for (let from = 0; from < chunk.length; ) {
+    for (let from = 0; from < chunk.length;) {
       const end = chunk.indexOf(LINE_FEED, from);
       const part = chunk.subarray(from, end < 0 ? chunk.length : end);
       parts.push(part);

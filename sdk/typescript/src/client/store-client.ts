@@ -173,7 +173,7 @@ export class StoreClient {
    */
   async *watch(tenant: string, options: types.WatchOptions = {}): AsyncGenerator<types.WatchBatch, never> {
     const { waitMs = WATCH_WAIT_MS, signal } = options;
-    for (let { after } = options; ; ) {
+    for (let { after } = options; ;) {
       const request = (wait_ms: number) => ({ path: wire.withQuery("/v1/watch", { tenant, after, wait_ms }) });
       const wait = after === undefined ? 0 : waitMs;
       const { message } = await this.#caller.call({ request, waitMs: wait, isRegional: true, signal });

@@ -101,7 +101,7 @@ async function limitedText({ body }: Response): Promise<string> {
   if (!body) return "";
   const reader = body.getReader();
   const chunks: Uint8Array[] = [];
-  for (let bytes = 0; bytes <= MAX_RESPONSE_BYTES; ) {
+  for (let bytes = 0; bytes <= MAX_RESPONSE_BYTES;) {
     const { done, value } = await reader.read();
     if (done) return fromUtf8(concat(chunks));
     chunks.push(value);

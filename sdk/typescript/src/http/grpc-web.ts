@@ -51,7 +51,7 @@ export function statusInBody(headers: HeaderLines, body: Uint8Array): CallStatus
   const frames = isText ? decodeText(fromUtf8(body)) : body;
   if (!frames) return undefined;
   const view = new DataView(frames.buffer, frames.byteOffset, frames.length);
-  for (let at = 0; at + PREFIX_BYTES <= frames.length; ) {
+  for (let at = 0; at + PREFIX_BYTES <= frames.length;) {
     const [flags, end] = [view.getUint8(at), at + PREFIX_BYTES + view.getUint32(at + 1)];
     if (end > frames.length) break;
     if (flags & IS_TRAILERS) {

@@ -26,6 +26,6 @@ export function builtin<Name extends keyof Builtins>(name: Name): Builtins[Name]
 /** Returns the module of Node.js that an option needs. */
 export function requiredBuiltin<Name extends keyof Builtins>(name: Name, option: string): Builtins[Name] {
   const module = builtin(name);
-  if (module === undefined) throw new TypeError(`${option} needs ${name}: use Node.js 20.16 or later, or omit it`);
+  if (module === undefined) throw new TypeError(`${option} needs ${name}: use Node.js 26 or later, or omit it`);
   return module;
 }

@@ -102,17 +102,3 @@ export function abortable<T>(work: Promise<T>, signal?: AbortSignal | null): Pro
     work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
   });
 }
-
-/** A promise with the function that resolves it. */
-export interface Deferred<T> {
-  promise: Promise<T>;
-  resolve(value: T): void;
-}
-
-export function deferred<T = void>(): Deferred<T> {
-  let resolve: (value: T) => void = () => {};
-  const promise = new Promise<T>((resolver) => {
-    resolve = resolver;
-  });
-  return { promise, resolve };
-}
