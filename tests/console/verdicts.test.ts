@@ -270,7 +270,7 @@ test("To do shows how far a run is", async () => {
   await leaveUnknown(node, names("many", 900));
   const form = (await formOfAll({ tenant: TENANT, cause: "silence" })).expect(200, /900 held keys/);
   (await visitor.submit(form, NOT_RUN)).expect(200);
-  for (let [before, until] = [0, performance.now() + WAIT_LIMIT_MS]; before < 900; ) {
+  for (let [before, until] = [0, performance.now() + WAIT_LIMIT_MS]; before < 900;) {
     const { text } = await visitor.page("todo");
     const [, done, isRunning] = /Resolved (\d+) of 900 keys( so far)?\./.exec(text) ?? assert.fail(text);
     assert.ok(Number(done) >= before && performance.now() < until, text);
