@@ -13,6 +13,7 @@
   <description>The same tests in an application of Spring Boot 3, which uses the installed modules</description>
 
   <properties>
+    <java.version>25</java.version>
     <mdep.outputFile>${project.build.directory}/classpath</mdep.outputFile>
   </properties>
 

@@ -4,13 +4,17 @@
   <parent>
     <groupId>org.springframework.boot</groupId>
     <artifactId>spring-boot-starter-parent</artifactId>
-    <version>4.2.0</version>
+    <version>4.2.1</version>
     <relativePath/>
   </parent>
   <groupId>tutorial</groupId>
   <artifactId>tutorial</artifactId>
   <version>1</version>
   <description>The shop and the worker of docs/guides/tutorial.md</description>
+
+  <properties>
+    <java.version>25</java.version>
+  </properties>
 
   <dependencies>
     <dependency>

@@ -196,13 +196,15 @@ public final class BatchConsumer<M> {
 
     private static boolean canNeverRun(Exception error) {
         if (error instanceof NotExecutedException refused) {
-            Outcome outcome = refused.outcome();
-            return outcome instanceof Outcome.Mismatch
-                    || outcome instanceof Outcome.OtherCaller
-                    || outcome instanceof Outcome.Unknown
-                    || outcome instanceof Outcome.Expired
-                    || (outcome instanceof Outcome.Limited limited
-                            && limited.limit().equals("attempts"));
+            return switch (refused.outcome()) {
+                case Outcome.Mismatch _, Outcome.OtherCaller _, Outcome.Unknown _, Outcome.Expired _ -> true;
+                case Outcome.Limited limited -> limited.limit().equals("attempts");
+                case Outcome.Replay _,
+                        Outcome.ReplayUnavailable _,
+                        Outcome.InProgress _,
+                        Outcome.InDoubt _,
+                        Outcome.Superseded _ -> false;
+            };
         }
         return error instanceof OtherGroupException
                 || (error instanceof StoreException failure && MESSAGE_ERRORS.contains(failure.code()));

@@ -263,7 +263,7 @@ final class ClusterView {
         // Many calls that fail at once count as one failure.
         if (node.standing == Standing.TRUSTED) {
             node.standing = Standing.SUSPECT;
-            node.suspicionS = Math.min(Math.max(node.suspicionS * 2, 1), MAX_SUSPICION_S);
+            node.suspicionS = Math.clamp(node.suspicionS * 2, 1, MAX_SUSPICION_S);
             node.probeAt = Deadline.in(Duration.ofSeconds(node.suspicionS));
         }
         for (Node other : nodes.values()) {

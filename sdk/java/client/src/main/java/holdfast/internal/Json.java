@@ -151,27 +151,26 @@ public record Json(Object value) {
     }
 
     private static void write(JsonGenerator out, Object value) throws IOException {
-        if (value instanceof Map<?, ?> object) {
-            out.writeStartObject();
-            for (var member : object.entrySet()) {
-                out.writeFieldName((String) member.getKey());
-                write(out, member.getValue());
+        switch (value) {
+            case Map<?, ?> object -> {
+                out.writeStartObject();
+                for (var member : object.entrySet()) {
+                    out.writeFieldName((String) member.getKey());
+                    write(out, member.getValue());
+                }
+                out.writeEndObject();
             }
-            out.writeEndObject();
-        } else if (value instanceof Collection<?> items) {
-            out.writeStartArray();
-            for (Object item : items) {
-                write(out, item);
+            case Collection<?> items -> {
+                out.writeStartArray();
+                for (Object item : items) {
+                    write(out, item);
+                }
+                out.writeEndArray();
             }
-            out.writeEndArray();
-        } else if (value instanceof Header header) {
-            write(out, List.of(header.name(), header.value()));
-        } else if (value instanceof Duration duration) {
-            out.writeNumber(duration.toMillis());
-        } else if (value instanceof Numeral number) {
-            out.writeNumber(number.literal());
-        } else {
-            out.writeObject(value);
+            case Header header -> write(out, List.of(header.name(), header.value()));
+            case Duration duration -> out.writeNumber(duration.toMillis());
+            case Numeral number -> out.writeNumber(number.literal());
+            case null, default -> out.writeObject(value);
         }
     }
 }

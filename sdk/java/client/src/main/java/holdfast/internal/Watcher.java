@@ -51,7 +51,7 @@ final class Watcher {
     /** Nine steps up for one step down balance at twice the 90th percentile, without a list of samples. */
     void recordLatency(Duration latency) {
         int step = latency.toMillis() > lateAfterMs / 2 ? 9 : -1;
-        lateAfterMs = Math.min(Math.max(lateAfterMs + step, MIN_LATE_MS), MAX_LATE_MS);
+        lateAfterMs = Math.clamp(lateAfterMs + step, MIN_LATE_MS, MAX_LATE_MS);
     }
 
     /** Returns the nodes to ask now. Other regions are asked only if this one may turn out to be silent. */

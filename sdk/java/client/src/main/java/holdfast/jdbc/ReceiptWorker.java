@@ -95,7 +95,7 @@ public final class ReceiptWorker {
         while (!page.isEmpty()) {
             String[] finished = page.stream().filter(this::hasFinished).toArray(String[]::new);
             removed += query(DELETE_OLD, client.tenant(), finished, seconds).size();
-            page = query(LIST_OLD, client.tenant(), page.get(page.size() - 1), seconds);
+            page = query(LIST_OLD, client.tenant(), page.getLast(), seconds);
         }
         return removed;
     }

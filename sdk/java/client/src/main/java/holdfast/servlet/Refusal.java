@@ -150,54 +150,51 @@ final class Refusal extends Exception {
 
     /** For any outcome of a Reserve but a replay. */
     static Refusal of(Outcome outcome) {
-        if (outcome instanceof Outcome.Mismatch) {
-            return new Refusal(
-                    Problem.KEY_REUSED, "the key was used for another request: use a new key for a new operation");
-        }
-        if (outcome instanceof Outcome.OtherCaller) {
-            return new Refusal(
-                    Problem.OTHER_CALLER,
-                    "the key was first used with other credentials or another host name, and that request may have "
-                            + "been executed: if it was yours, look up its result, and do not send it again under a "
-                            + "new key");
-        }
-        if (outcome instanceof Outcome.InProgress running) {
-            return new Refusal(
-                    Problem.IN_PROGRESS,
-                    running.retryAfter(),
-                    "the same request has begun, and its outcome is not known yet: keep the key, and retry with it");
-        }
-        if (outcome instanceof Outcome.Unknown unknown) {
-            return new Refusal(
-                    Problem.OUTCOME_UNKNOWN,
-                    "attempt " + unknown.attempt()
-                            + " may have been executed, and its outcome is unknown: this is not a failure. "
-                            + "Keep the key, and check for the effect, or wait until the outcome is resolved");
-        }
-        if (outcome instanceof Outcome.InDoubt doubt) {
-            return new Refusal(
-                    Problem.IN_DOUBT,
-                    doubt.retryAfter(),
-                    "an earlier request with this key may have been executed by a region that has failed, "
-                            + "or before the store lost data. This request was not executed: retry with the same "
-                            + "key until that region returns or is declared lost, or an operator runs `holdfast ctl "
-                            + "accept-loss`. Use a new key only if this operation was never sent before");
-        }
-        if (outcome instanceof Outcome.Superseded behind) {
-            return new Refusal(
-                    Problem.SUPERSEDED,
-                    Duration.ZERO,
-                    "this region is in epoch " + Long.toUnsignedString(behind.epoch())
-                            + ", which is older than that of the key. "
-                            + "The request was not executed: retry with the same key in another region");
-        }
-        if (outcome instanceof Outcome.Expired) {
-            return new Refusal(
-                    Problem.KEY_EXPIRED,
-                    "the key is older than the retention, so it is unknown whether it was executed before. "
-                            + "The request was not executed now");
-        }
-        return limited((Outcome.Limited) outcome);
+        return switch (outcome) {
+            case Outcome.Mismatch _ ->
+                new Refusal(
+                        Problem.KEY_REUSED, "the key was used for another request: use a new key for a new operation");
+            case Outcome.OtherCaller _ ->
+                new Refusal(
+                        Problem.OTHER_CALLER,
+                        "the key was first used with other credentials or another host name, and that request may have "
+                                + "been executed: if it was yours, look up its result, and do not send it again under a "
+                                + "new key");
+            case Outcome.InProgress running ->
+                new Refusal(
+                        Problem.IN_PROGRESS,
+                        running.retryAfter(),
+                        "the same request has begun, and its outcome is not known yet: keep the key, and retry with it");
+            case Outcome.Unknown unknown ->
+                new Refusal(
+                        Problem.OUTCOME_UNKNOWN,
+                        "attempt " + unknown.attempt()
+                                + " may have been executed, and its outcome is unknown: this is not a failure. "
+                                + "Keep the key, and check for the effect, or wait until the outcome is resolved");
+            case Outcome.InDoubt doubt ->
+                new Refusal(
+                        Problem.IN_DOUBT,
+                        doubt.retryAfter(),
+                        "an earlier request with this key may have been executed by a region that has failed, "
+                                + "or before the store lost data. This request was not executed: retry with the same "
+                                + "key until that region returns or is declared lost, or an operator runs `holdfast ctl "
+                                + "accept-loss`. Use a new key only if this operation was never sent before");
+            case Outcome.Superseded behind ->
+                new Refusal(
+                        Problem.SUPERSEDED,
+                        Duration.ZERO,
+                        "this region is in epoch " + Long.toUnsignedString(behind.epoch())
+                                + ", which is older than that of the key. "
+                                + "The request was not executed: retry with the same key in another region");
+            case Outcome.Expired _ ->
+                new Refusal(
+                        Problem.KEY_EXPIRED,
+                        "the key is older than the retention, so it is unknown whether it was executed before. "
+                                + "The request was not executed now");
+            case Outcome.Limited limit -> limited(limit);
+            case Outcome.Replay _, Outcome.ReplayUnavailable _ ->
+                throw new IllegalArgumentException("a replay is no refusal");
+        };
     }
 
     /** Addresses and settings in the error are for the operator, and stay out of the response. */

@@ -39,7 +39,7 @@ class TrafficTest {
                                             .list(each -> each.get("with_key").integer())
                                             .stream()))
                     .containsExactly(1);
-            assertThat(reports.get(reports.size() - 1).get("last").bool()).isTrue();
+            assertThat(reports.getLast().get("last").bool()).isTrue();
             String version = reports.get(0).get("program").text().replace("holdfast-java/", "");
             assertThat(Program.holdfast(HoldfastExtension.store(), "--version")).contains(version);
             assertThat(Program.ROOT.resolve("sdk/java/pom.xml")).content().contains("<version>" + version + "<");

@@ -219,7 +219,7 @@ class KafkaTest {
 
     private void disturb(String signal) throws Exception {
         List<Effect> effects = effects();
-        long busy = effects.get(effects.size() - 1).pid();
+        long busy = effects.getLast().pid();
         Program victim = consumers.stream()
                 .filter(each -> each.process().pid() == busy)
                 .findAny()
