@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { request, type ServerResponse } from "node:http";
+import type { Readable } from "node:stream";
 import { test } from "node:test";
 import { createGunzip, gzipSync } from "node:zlib";
 import express, { type ErrorRequestHandler, type RequestHandler } from "express";
@@ -11,7 +12,7 @@ import * as forExpress from "../src/adapters/express.js";
 import * as forFastify from "../src/adapters/fastify.js";
 import { Client, newKey } from "../src/index.js";
 import { resultOf, SERVICES } from "./services.js";
-import { eventually, serve, startStore } from "./support.js";
+import { eventually, type Json, serve, startStore } from "./support.js";
 
 const client = new Client({ nodes: [(await startStore()).address], log() {} });
 const rules = { leaseMs: 600, maxRequestBytes: 1000 };
@@ -93,4 +94,24 @@ test("a long request is compared to its end, in whatever way the application rea
     .ready();
   const zipped = ["a", "a", "b"].map((end) => gzipSync(long(end)));
   assert.equal(await resultsOf(await serve(unzipping.server), zipped, { "content-type": "a/b" }), COMPARED);
+});
+
+test("all chunks are compared that have arrived before the middleware runs", async () => {
+  let arriving: Readable | undefined;
+  const waitForBody: RequestHandler = (req, _res, next) => {
+    arriving = req;
+    void eventually(() => req.complete).then(() => next());
+  };
+  const app = express().use(waitForBody, forExpress.idempotency(client), (_req, res) => void res.end());
+  // Node.js joins chunks that arrive together.
+  async function* chunks(end: string) {
+    arriving = undefined;
+    yield Buffer.from("pay ");
+    await eventually(() => Boolean(arriving?.readableLength));
+    yield Buffer.from(end);
+  }
+  const [address, headers, results] = [await serve(app), { "idempotency-key": newKey() }, [] as string[]];
+  for (const end of ["a", "a", "b"])
+    results.push(await resultOf(address, { headers, body: chunks(end), duplex: "half" } as Json));
+  assert.deepEqual(results, ["executed", "replayed", "key-reused"]);
 });

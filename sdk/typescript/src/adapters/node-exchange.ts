@@ -249,8 +249,7 @@ export function isConsumed(req: Readable): boolean {
 export function tapIncoming(req: IncomingMessage, sink: Sink): Promise<TapEnd> {
   return new Promise((resolve) => {
     if (req.destroyed) return resolve("broken");
-    const buffered: Buffer | null = req.readableLength > 0 ? req.read() : null;
-    if (buffered) putBack(req, buffered);
+    const buffered = peek(req);
     if (buffered && !sink(buffered)) return resolve("stopped");
     // A request that an adapter has made is complete from the start, and pushes its body at the first read.
     if (req.complete && (buffered || !(Number(req.headers["content-length"]) > 0))) return resolve("ended");
@@ -287,8 +286,7 @@ function hashArriving(stream: Readable): Promise<{ sha256: string; bytes: number
       else resolve({ sha256: hex(hash.digest()), bytes });
     };
     if (stream.destroyed) return resolve(undefined);
-    const buffered: Buffer | null = stream.readableLength > 0 ? stream.read() : null;
-    if (buffered) putBack(stream, buffered);
+    const buffered = peek(stream);
     if (buffered) add(buffered);
     // No public member says that the last byte has been pushed.
     if (Reflect.get(stream, "_readableState")?.ended) return add(null);
@@ -300,11 +298,22 @@ function hashArriving(stream: Readable): Promise<{ sha256: string; bytes: number
   });
 }
 
-function putBack(req: Readable, chunk: Buffer): void {
-  req.unshift(chunk);
-  restored.add(req);
-  const forget = () => restored.delete(req);
-  watchEvents(req, forget, forget);
+/** Returns all that a stream has buffered, and leaves it there. */
+function peek(stream: Readable): Buffer | undefined {
+  // A read returns one chunk. With only the first, requests that differ in a later one would count as the same.
+  const chunks: Buffer[] = [];
+  while (stream.readableLength > 0) {
+    const chunk: Buffer | null = stream.read();
+    if (chunk === null) break;
+    chunks.push(chunk);
+  }
+  const buffered = chunks.length > 1 ? Buffer.concat(chunks) : chunks[0];
+  if (!buffered) return undefined;
+  stream.unshift(buffered);
+  restored.add(stream);
+  const forget = () => restored.delete(stream);
+  watchEvents(stream, forget, forget);
+  return buffered;
 }
 
 /** Every way to read a stream emits `data`. A listener would make the stream flow, so `emit` is wrapped instead. */
