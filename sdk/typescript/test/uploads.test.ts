@@ -6,7 +6,9 @@ import { type ClientRequest, type IncomingMessage, request } from "node:http";
 import { connect } from "node:http2";
 import { createRequire } from "node:module";
 import type { AddressInfo, Socket } from "node:net";
+import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
+import type { ReadableStream as WebStream } from "node:stream/web";
 import { describe, test } from "node:test";
 import { getRequestListener } from "@hono/node-server";
 import express5 from "express";
@@ -65,6 +67,20 @@ const SERVICES: Record<string, Service> = {
     return serve(getRequestListener(app.fetch, { overrideGlobalObjects: false }));
   },
   "web, through a pipe": withWeb(async ({ body }) => body?.pipeTo(new WritableStream())),
+};
+
+/** Node.js takes another path to the stream of a request for each of these. */
+const READS: Record<string, (request: Request) => Promise<unknown>> = {
+  "a stream of Node.js": ({ body }) => text(Readable.fromWeb(body as WebStream)),
+  // The requests of this server imitate those of Node.js, whose constructor accepts only their clones.
+  "a new request": (request) => new Request(request.clone()).text(),
+  "a new response": ({ body }) => new Response(body).text(),
+  "a clone": (request) => request.clone().text(),
+  "the request after a clone": (request) => Promise.all([request.clone().body?.cancel(), request.text()]),
+  async "a second reader"({ body }) {
+    body?.getReader().releaseLock();
+    return Array.fromAsync(body ?? []);
+  },
 };
 
 const parse: Handler = (read) =>
@@ -223,6 +239,35 @@ describe("uploads", { concurrency: true }, () => {
     const { upload, verdict } = await beginUpload(service, (read) => parse(read).then(() => Promise.reject(redirect)));
     upload.destroy();
     assert.equal(await verdict, "released");
+  });
+
+  for (const [name, read] of Object.entries(READS)) {
+    test(`a broken body is noticed through ${name}`, async () => {
+      const { upload, verdict, retry } = await beginUpload(withWeb(read), parse);
+      upload.destroy();
+      assert.deepEqual([await verdict, await retry()], ["released", [201, false, true]]);
+    });
+  }
+
+  test("a long body can be read only once, also through a proxy like that of Next.js", async () => {
+    const protect = forWeb.idempotency(client, { rules: { maxRequestBytes: 1024 } });
+    const echo = protect(async (request) => {
+      const reader = request.body?.getReader();
+      await assert.rejects(request.text(), TypeError);
+      assert.throws(() => request.clone(), TypeError);
+      reader?.releaseLock();
+      const texts = [await request.clone().text(), await request.text()];
+      await assert.rejects(request.text(), TypeError);
+      return Response.json([request.bodyUsed, ...texts]);
+    });
+    const get = (target: Request, name: string | symbol) => {
+      const value = Reflect.get(target, name, target);
+      return typeof value === "function" ? value.bind(target) : value;
+    };
+    for (const wrap of [(request: Request) => request, (request: Request) => new Proxy(request, { get })]) {
+      const init = { method: "POST", headers: { "idempotency-key": newKey() }, body: BODY };
+      assert.deepEqual(await (await echo(wrap(new Request("http://shop.test/", init)))).json(), [true, BODY, BODY]);
+    }
   });
 
   test("a long body of bytes can still be read into the handler's buffer", async () => {

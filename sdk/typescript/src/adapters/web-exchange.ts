@@ -10,7 +10,7 @@ import type { BodyEnd, Exchange, HeldResponse, Sink, TapEnd, Upload } from "../m
 import { concat, hex, toBytes } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
 import { sleep } from "../platform/timers.js";
-import { cloneOf, digestOf, WebUpload } from "./web-upload.js";
+import { digestOf, WebUpload } from "./web-upload.js";
 
 /** What differs between frameworks. */
 export interface WebFramework<Subject> {
@@ -73,7 +73,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
     const { raw, keptBody } = this.#framework;
     if (keptBody) return sink(new Uint8Array(await keptBody()).subarray(0, MAX_BODY_BYTES + 1)) ? "ended" : "stopped";
     if (!raw.body) return "ended";
-    const reader = (cloneOf(raw).body as ReadableStream<Uint8Array>).getReader();
+    const reader = (raw.clone().body as ReadableStream<Uint8Array>).getReader();
     try {
       for (let read = await reader.read(); !read.done; read = await reader.read()) {
         if (sink(read.value)) continue;

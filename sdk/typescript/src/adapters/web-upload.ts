@@ -6,16 +6,11 @@ import { IS_NODE } from "../platform/builtins.js";
 import { hex } from "../platform/bytes.js";
 import { createSha256 } from "../platform/sha256.js";
 
+type BodyStream = ReadableStream<Uint8Array<ArrayBuffer>>;
+
 const WHOLE_READS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text"];
-
-/** Some versions of Node.js cancel the body of a request when its clone is collected, so the clone lives as long. */
-const clones = new WeakMap<Request, Request[]>();
-
-export function cloneOf(request: Request): Request {
-  const clone = request.clone();
-  clones.set(request, [...(clones.get(request) ?? []), clone]);
-  return clone;
-}
+/** The methods that the `Request` of Node.js calls on its own stream, for `text()`, `fetch(request)` and the like. */
+const INNER_READS = ["getReader", "pipeThrough"] as const;
 
 /** Reads the body of a request, and returns its SHA-256; `undefined` if it breaks off. */
 export async function digestOf(request: Request): Promise<string | undefined> {
@@ -39,16 +34,43 @@ export class WebUpload implements Upload {
   constructor(request: Request) {
     const { body } = request;
     if (!body || body.locked) return;
-    if (!IS_NODE) {
-      this.#watchWholeReads(request);
-      return;
-    }
-    // A request has no setter for its body, but `clone` replaces that with the first result of `tee`. So every way to
-    // read it passes the watched stream, also `fetch(request)`.
-    body.tee = () => [this.#watched(body, request), new ReadableStream()];
-    const unused = cloneOf(request).body;
-    // If a version of Node.js clones in another way, a copy that stayed open would buffer the whole upload.
-    unused?.cancel().catch(() => {});
+    if (IS_NODE) this.#watchStream(request);
+    else this.#watchWholeReads(request);
+  }
+
+  /** A request has no setter for its body, so its own stream is redirected to the watched one. */
+  #watchStream(request: Request): void {
+    const original = Object.create(Object.getPrototypeOf(request), Object.getOwnPropertyDescriptors(request));
+    const streams = new WeakMap<BodyStream, BodyStream>();
+    const bodyOf = (self: Request) => {
+      const source: BodyStream = Reflect.get(original, "body", self);
+      return streams.getOrInsertComputed(source, () => redirect(source, this.#watched(source, request)));
+    };
+    // A clone gives both requests new streams, and the application may read either.
+    const cloneOf = (self: Request) => {
+      const clone: Request = original.clone.call(self);
+      bodyOf(self);
+      this.#watchStream(clone);
+      return clone;
+    };
+    // Next.js passes a proxy, and calls these members with the request behind it. Only that has the private fields.
+    Object.defineProperties(request, {
+      body: {
+        configurable: true,
+        get() {
+          return bodyOf(this);
+        },
+      },
+      clone: {
+        configurable: true,
+        writable: true,
+        value() {
+          return cloneOf(this);
+        },
+      },
+    });
+    // The first use redirects the stream.
+    void request.body;
   }
 
   /** Other runtimes have native bodies, which a stream of this class would deprive of their known length. */
@@ -65,29 +87,43 @@ export class WebUpload implements Upload {
     }
   }
 
-  #watched(body: ReadableStream<Uint8Array>, request: Request): ReadableStream<Uint8Array<ArrayBuffer>> {
+  #watched(body: BodyStream, request: Request): BodyStream {
     const type = isByteStream(body) ? { type: "bytes" } : {};
-    const reader = body.getReader();
+    // Until the first read the body stays unlocked, so that the request can be cloned. Its `getReader` is redirected.
+    let reader: ReadableStreamDefaultReader<Uint8Array<ArrayBuffer>> | undefined;
+    const open = () => (reader ??= new ReadableStreamDefaultReader(body));
     const hash = createSha256();
     let bytes = 0;
     const pull = async (controller: ReadableByteStreamController) => {
-      const { done, value } = await reader.read().catch((error) => {
-        this.hasFailed = true;
-        throw error;
-      });
+      const { done, value } = await open()
+        .read()
+        .catch((error) => {
+          this.hasFailed = true;
+          throw error;
+        });
       if (!done) {
         hash.update(value);
         bytes += value.length;
-        return controller.enqueue(value as Uint8Array<ArrayBuffer>);
+        return controller.enqueue(value);
       }
       if (mayBeCut(request, bytes)) this.hasFailed ||= request.headers.has("content-length");
       else this.sha256 = hex(hash.digest());
       controller.close();
       controller.byobRequest?.respond(0);
     };
-    const cancel = (reason: unknown) => reader.cancel(reason);
+    const cancel = (reason: unknown) => open().cancel(reason);
     return new ReadableStream({ ...type, pull, cancel } as UnderlyingByteSource, { highWaterMark: 0 });
   }
+}
+
+/** Makes the request that owns `source` read `watched` in its place. Returns `watched`. */
+function redirect(source: BodyStream, watched: BodyStream): BodyStream {
+  for (const name of INNER_READS) {
+    const value = (...args: unknown[]) => Reflect.apply(watched[name], watched, args);
+    Object.defineProperty(source, name, { configurable: true, value });
+  }
+  Object.defineProperty(source, "locked", { configurable: true, get: () => watched.locked });
+  return watched;
 }
 
 /** A server may end the body of a caller who has gone like a whole one. */
