@@ -196,15 +196,22 @@ for (const [name, serverOf] of Object.entries(SERVERS)) {
     context.mock.method(console, "error", () => {});
     const random = seededRandom((message) => context.diagnostic(message));
     const [bare, protectedAddress] = [await serve(await serverOf(false)), await serve(await serverOf(true))];
+    const likeTimeouts: string[] = [];
     for (let count = 0; count < CASES; count++) {
       const chosen = Object.entries(CHOICES).map(([choice, values]) => [choice, values[random(values.length)]]);
       current = Object.fromEntries(chosen);
       const expected = { ...current, seen: await observe(bare, {}) };
-      for (const headers of [{}, { "idempotency-key": newKey() }])
+      const key = newKey();
+      // Fastify answers that error with the handler's status while the handler waits, exactly as after `handlerTimeout`.
+      if (name === "fastify" && current.body === "fails at once" && [408, 503].includes(current.status))
+        likeTimeouts.push(key);
+      for (const headers of [{}, { "idempotency-key": key }])
         assert.deepEqual({ ...current, seen: await observe(protectedAddress, headers) }, expected);
     }
     const usual = /^\["(a replay will lack a header|an attempt has no outcome.*"cause":"(disconnect|exception Error)")/;
-    const unexpected = logged.splice(0).filter((entry) => !usual.test(JSON.stringify(entry)));
+    const isUsual = (entry: string) =>
+      usual.test(entry) || likeTimeouts.some((key) => entry.includes(`"${key}","cause":"timeout"`));
+    const unexpected = logged.splice(0).filter((entry) => !isUsual(JSON.stringify(entry)));
     assert.deepEqual(unexpected, []);
   });
 }
