@@ -1,4 +1,4 @@
-// ky: every try of a request has the same key. Use it only for services that honour the key.
+// ky 2: every try of a request has the same key. Use it only for services that honour the key.
 
 import { newKey } from "holdfast-client/fetch";
 import ky, { HTTPError } from "ky";
