@@ -137,6 +137,7 @@ test(
     for (const [args, mode] of cases) {
       // The node's own network namespace has no other interface than loopback.
       const data = temporaryFolder();
+      if (args[0] === "server") await holdfast("init", "--data-dir", data);
       const command = [storeBinary(), ...args, "--insecure", "--listen", "0.0.0.0:7400", "--data-dir", data];
       const script = ["--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"];
       const child = spawn("unshare", [...script, ...command], { stdio: "ignore" });

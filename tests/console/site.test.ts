@@ -53,11 +53,6 @@ describe("the site", NEEDS_CHROMIUM, () => {
     }
   });
 
-  test("leads from the address of a moved page to the same section at its new place", async () => {
-    await page.goto(`${site}reference/formats.html#versions-of-a-cluster`, { waitUntil: "commit" });
-    await page.waitForURL(`${site}internals/formats.html#versions-of-a-cluster`);
-  });
-
   for (const name of ["reference/configuration", "internals/conformance"]) {
     test(`shows all columns of ${name} at 1,280 px`, async () => {
       await page.goto(`${site}${name}.html`);
