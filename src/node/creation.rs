@@ -115,13 +115,16 @@ fn log_wait(path: &Path, failures: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::clock;
 
     #[test]
     fn a_permission_of_an_earlier_boot_creates_no_cluster() {
         let folder = tempfile::tempdir().unwrap();
         store::permit_creation(folder.path()).unwrap();
         assert!(store::may_create_cluster(folder.path()));
-        let earlier = [b"other".as_slice(), &crc32c::crc32c(b"other").to_be_bytes()].concat();
+        let uptime = clock::monotonic().since(clock::Monotonic::at(Duration::ZERO));
+        let before_boot = (clock::wall_unix_ms() - u64::try_from(uptime.as_millis()).unwrap() - 1_000).to_be_bytes();
+        let earlier = [before_boot.as_slice(), &crc32c::crc32c(&before_boot).to_be_bytes()].concat();
         std::fs::write(folder.path().join("create-cluster"), earlier).unwrap();
         assert!(!store::may_create_cluster(folder.path()));
     }

@@ -22,7 +22,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 pub struct Monotonic(Duration);
 
 impl Monotonic {
-    /// A reading at the given time after the clock's start, for tests of pure code.
+    /// A reading at the given time after the clock's start, which is the boot of the machine.
     #[must_use]
     pub const fn at(since_start: Duration) -> Self {
         Self(since_start)

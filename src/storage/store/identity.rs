@@ -7,8 +7,10 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use super::{Database, StoreError, checked_file};
+use crate::base::clock::{self, Monotonic};
 use crate::rules::cluster_config::state::AllowedTenants;
 use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::codec::{self, keys, pb};
@@ -16,7 +18,7 @@ use crate::storage::codec::{self, keys, pb};
 /// The database's directory inside the data directory.
 pub(super) const DATABASE: &str = "db";
 const FILE: &str = "identity";
-/// The file that permits a node to create its cluster. It names the boot of the machine in which it was written.
+/// The file that permits a node to create its cluster. It has the wall time at which it was written.
 const PERMISSION: &str = "create-cluster";
 /// The format byte of the file. The content is that of the first format, and so is that of those in between: each only kept
 /// the programs before it from opening the directory.
@@ -118,11 +120,12 @@ pub(crate) fn has_store(path: &Path) -> bool {
 /// Whether the node of this directory may create its cluster. Until the node has begun, the permission ends with a reboot:
 /// one that was written before the volume was mounted stays below it, and would show whenever the volume is missing.
 pub(crate) fn may_create_cluster(path: &Path) -> bool {
-    checked_file::read(path, PERMISSION).is_ok_and(|boot| boot.is_some_and(|boot| boot == boot_id() || has_store(path)))
-}
-
-fn boot_id() -> Vec<u8> {
-    std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+    let Ok(Some(written)) = checked_file::read(path, PERMISSION) else { return false };
+    let uptime = clock::monotonic().since(Monotonic::at(Duration::ZERO));
+    // The kernel's id of a boot would not do: in a container, a shell and a unit of systemd can see different ones.
+    let is_of_this_boot =
+        |written| Duration::from_millis(clock::wall_unix_ms().abs_diff(u64::from_be_bytes(written))) <= uptime;
+    has_store(path) || <[u8; 8]>::try_from(written).is_ok_and(is_of_this_boot)
 }
 
 /// Permits the node of this directory to create its cluster. Creates the directory if it is missing.
@@ -131,7 +134,7 @@ fn boot_id() -> Vec<u8> {
 /// If the disk fails.
 pub(crate) fn permit_creation(path: &Path) -> Result<(), StoreError> {
     std::fs::create_dir_all(path).map_err(|error| disk_error(path, &error))?;
-    checked_file::write(path, PERMISSION, &boot_id())?;
+    checked_file::write(path, PERMISSION, &clock::wall_unix_ms().to_be_bytes())?;
     // Root may have written it for the user of the node.
     std::fs::set_permissions(path.join(PERMISSION), Permissions::from_mode(0o644))
         .map_err(|error| disk_error(path, &error))
