@@ -1,7 +1,7 @@
 //! Faults of disks and clocks: slow and failing syncs by strace, wrong wall clocks by libfaketime, full disks by tmpfs.
 //! Also records the writes of a process.
 
-use std::fs::File;
+use std::fs::{DirEntry, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -140,11 +140,27 @@ impl Strace {
 
     /// Like [`Self::attach`], with the system calls and the fault as strace names them.
     pub async fn inject(pid: u32, calls: &str, fault: &str, place: &Path) -> anyhow::Result<Self> {
+        Self::start(&["-f", "-p", &pid.to_string()], calls, fault, place).await
+    }
+
+    /// Like [`Self::inject`], but only in the thread with this name.
+    pub async fn inject_into(pid: u32, thread: &str, calls: &str, fault: &str, place: &Path) -> anyhow::Result<Self> {
+        let has_name = |task: &DirEntry| {
+            std::fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.trim_end() == thread)
+        };
+        let task =
+            std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().find(has_name).context("no such thread")?;
+        let place = place.join(format!("strace-{thread}"));
+        std::fs::create_dir_all(&place)?;
+        Self::start(&["-p", &task.file_name().to_string_lossy()], calls, fault, &place).await
+    }
+
+    async fn start(target: &[&str], calls: &str, fault: &str, place: &Path) -> anyhow::Result<Self> {
         let messages = place.join("strace-messages.log");
         let child = Command::new("strace")
-            .args(["-f", "-e", &format!("trace={calls}"), "-e", &format!("inject={calls}:{fault}"), "-o"])
+            .args(["-e", &format!("trace={calls}"), "-e", &format!("inject={calls}:{fault}"), "-o"])
             .arg(place.join("strace.log"))
-            .args(["-p", &pid.to_string()])
+            .args(target)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(&messages)?)

@@ -76,9 +76,14 @@ async fn a_sync_that_stalls_and_then_fails_leaves_no_backup_that_lacks_keys() ->
     }
     cluster::with_cluster(ClusterConfig::default(), async |cluster| {
         let (address, pid) = (cluster.addresses(1)?.api, cluster.process(1)?.pid());
-        let _strace = Strace::inject(pid, "fdatasync", "error=EIO:delay_enter=2000000:when=1", cluster.root()).await?;
+        // Only the log fails: an error in the backup's own files would end the backup, whatever it knows of the log.
+        let fault = "error=EIO:delay_enter=5000000:when=1";
+        let log = Strace::inject_into(pid, "holdfast-log", "fdatasync", fault, cluster.root()).await?;
+        // The main thread shuts a failed node down, which ends a backup too. Here it is late.
+        let main = Strace::inject_into(pid, "holdfast", "futex", "delay_exit=30000000", cluster.root()).await?;
         let keys = acknowledged_keys::fill(&Client::grpc(address)?, 0..40, &[100]).await?;
         let is_complete = try_backup(address, cluster.root()).await?;
+        [log, main].into_iter().try_for_each(Strace::detach)?;
         (1..=3).try_for_each(|node| cluster.reap(node))?;
         if is_complete {
             let start = NodeCommand::member(&cluster.root().join("restored"), free_address()?).flag("--node-id", 1);
