@@ -170,13 +170,9 @@ async fn only_a_health_port_that_was_set_has_to_be_free() -> anyhow::Result<()> 
         start.switch("--insecure").wrapped_by(wrapper.clone())
     };
     let first = start("first", 7_400).run().await?;
-    ensure!(first.output().contains("health_listen=127.0.0.1:7402"), "{}", first.output());
+    first.until_logged(&["health_listen=127.0.0.1:7402"]).await?;
     let second = start("second", 7_500).run().await?;
-    ensure!(
-        second.output().contains("WARN") && second.output().contains("no health port at its default address"),
-        "{}",
-        second.output()
-    );
+    second.until_logged(&["WARN", "no health port at its default address"]).await?;
     match start("third", 7_600).flag("--health-listen", "127.0.0.1:7402").try_run().await? {
         Ok(_) => bail!("it started without the port that was set"),
         Err(refused) => {

@@ -237,6 +237,7 @@ async fn process_clients_cannot_make_metrics_without_end() -> anyhow::Result<()>
     ensure!(page.sum("holdfast_reserves_total") == 151.0);
     ensure!(page.value("holdfast_label_sets{metric=\"holdfast_reserves_total\"}") == 102.0);
     ensure!(page.value("holdfast_label_sets_limited_total{metric=\"holdfast_reserves_total\"}") == 50.0);
+    node.until_logged(&["label set limit reached"]).await?;
     let warnings = node.output().matches("label set limit reached, counting as (other)").count();
     ensure!(warnings == 1, "logged {warnings} times:\n{}", node.output());
     if machine_faults::available(&[Requirement::Promtool])? {
@@ -290,13 +291,8 @@ async fn process_logs_contain_no_secret() -> anyhow::Result<()> {
         key_calls::resolve(client, &key, grant.fencing, Some(payload::envelope(1, 100))).await?.ok();
     }
     refused(node.address(), "hush-hush-hush").await?;
-    // A call is logged before its response is sent.
     let body = payload::envelope(1, 100).body;
     secrets.push(String::from_utf8_lossy(&body).into_owned());
-    let output = node.output();
-    for secret in &secrets {
-        ensure!(!output.contains(secret), "the logs contain {secret:?}:\n{output}");
-    }
     let trace_id = "4bf92f3577b34da6a3ce929d0e0e4736";
     let traced = format!(
         "POST /v1/release HTTP/1.1\r\nhost: h\r\nconnection: close\r\ncontent-type: application/json\r\n\
@@ -309,6 +305,9 @@ async fn process_logs_contain_no_secret() -> anyhow::Result<()> {
         Ok(output.contains(trace_id).then_some(output))
     })
     .await?;
+    for secret in &secrets {
+        ensure!(!output.contains(secret), "the logs contain {secret:?}:\n{output}");
+    }
     let lines: Vec<Value> = output.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     ensure!(lines.len() == output.lines().count(), "a line is not json:\n{output}");
     let of_ours =

@@ -182,7 +182,8 @@ async fn the_first_deploy_repeats_nothing_and_a_short_wait_is_refused() -> anyho
     move_tenant(source, target, "--finish", "lacks the outcome of some keys").await?;
     ctl(target, &format!("tenant reopen shop {SIGNED}"), 0)?;
     expect_refused(service, new, "0-0-0").await?;
-    ensure!(new.output().contains("may lack its keys"), "{}", new.output());
+    let is_logged = async || Ok(new.output().contains("may lack its keys").then_some(()));
+    harness::until("the refusal is logged", harness::START_DEADLINE, is_logged).await?;
     // The refusal has stopped no caller, so the deploy can still be rolled back.
     clusters.run_phase(3, &[old, both]).await?;
 

@@ -44,7 +44,7 @@ async fn a_held_key_has_the_cause_the_path_and_the_id_that_the_service_got() -> 
         ensure!(arrived.header("correlation-id") == Some(&record.correlation_id), "{record:?}");
         ensure!(code(&send().await?) == retry, "{key}");
         let logged = format!("key=\"{key}\" cause=\"{cause}\"");
-        ensure!(gateway.output().matches(&logged).count() == 1, "{}", gateway.output());
+        ensure!(gateway.until_logged(&logged, 1).await?.matches(&logged).count() == 1, "{}", gateway.output());
     }
     ensure!(http::get(store, "/console/todo").await?.status == 200);
     Ok(())

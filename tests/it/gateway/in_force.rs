@@ -124,8 +124,9 @@ async fn the_gateway_of_a_cluster_prints_what_applies_to_each_route() -> anyhow:
         ("/{*rest}", &[], "POST /v1/charges: its policy charges is NOT IN FORCE", "the key is held"),
         ("/v1/charges", &["--embedded"], "--embedded ignores the nodes", "After a 5xx or a timeout the key is held"),
     ] {
-        let output = with_routes(&place, node.address(), &upstream, &[path], flags).await?.output();
-        ensure!(output.contains(printed) && !output.contains(absent), "{output}");
+        let output =
+            with_routes(&place, node.address(), &upstream, &[path], flags).await?.until_logged(printed, 1).await?;
+        ensure!(!output.contains(absent), "{output}");
     }
     node.stop().await
 }

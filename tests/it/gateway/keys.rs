@@ -244,7 +244,7 @@ async fn a_gateway_without_its_store_refuses_what_it_cannot_protect_and_passes_t
     let refused = gateway.charge("k", "{}").await?;
     ensure!(refused.status == 503 && code(&refused) == "store-unavailable" && upstream.effects() == 0, "{refused:?}");
     ensure!(gateway.send("GET /v1/charges", &[], "").await?.status == 201);
-    ensure!(gateway.output().contains("every endpoint has severity high, and fails closed"), "{}", gateway.output());
+    gateway.until_logged("every endpoint has severity high, and fails closed", 1).await?;
     let health = http::get(gateway.admin, "/healthz").await?;
     ensure!(health.status == 200 && health.json()?["store"]["reachable"] == false, "{health:?}");
     gateway.stop().await
@@ -420,7 +420,8 @@ async fn settings_that_can_repeat_a_request_are_reported_at_the_start_and_by_the
     let mut check = std::process::Command::new(crate::binary());
     let checked = check.args(["gateway", "--check", "--config"]).arg(place.root().join("gateway.toml")).output()?;
     ensure!(checked.status.success());
-    for output in [gateway.output(), String::from_utf8(checked.stderr)?] {
+    gateway.until_logged("whose value can change", 2).await?;
+    for output in [gateway.until_logged("set upstream_key", 3).await?, String::from_utf8(checked.stderr)?] {
         let counts = ["whose value can change", "set upstream_key"].map(|text| output.matches(text).count());
         ensure!(counts == [2, 3], "{output}");
     }

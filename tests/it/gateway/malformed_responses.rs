@@ -68,7 +68,7 @@ async fn a_response_with_malformed_headers_is_recorded() -> anyhow::Result<()> {
     };
     let expected = [of("folded", 1), of("spaced-name", 2), of("invalid-line", 2)];
     counted(&gateway, &expected.each_ref().map(String::as_str)).await?;
-    let output = gateway.output();
+    let output = gateway.until_logged("a response violates HTTP", 1).await?;
     ensure!(output.matches("a response violates HTTP").count() == 1, "one warning a route: {output}");
     gateway.stop().await
 }

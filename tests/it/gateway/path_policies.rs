@@ -46,6 +46,7 @@ async fn a_failed_charge_is_held_whatever_its_route_is_named() -> anyhow::Result
         ensure!(code(&retry) == "outcome-unknown", "{key}: {retry:?}");
         ensure!(gateway.send("POST /v1/charges", &[], "{}").await?.status == 500, "{key}: the path's stage applies");
     }
+    node.until_logged(&["are not in force"]).await?;
     ensure!(node.output().matches("are not in force").count() == 1, "{}", node.output());
     // Workers and `reconcile` find the keys of their service by this name.
     let client = Client::builder().nodes([node.address().to_string()]).connect_lazy()?;
@@ -67,8 +68,9 @@ async fn keys_are_replayed_whichever_policy_their_path_gets_later() -> anyhow::R
                 let expected = if key == revision { "executed" } else { "replayed" };
                 ensure!(response.header("idempotency-status") == Some(expected), "{policy}{lines}: {response:?}");
             }
-            let (output, is_unused) = (gateway.output(), policy == CHARGES && lines == WEBHOOK);
-            ensure!(output.matches("is not in force").count() == usize::from(is_unused), "{output}");
+            let unused = usize::from(policy == CHARGES && lines == WEBHOOK);
+            let output = gateway.until_logged("is not in force", unused).await?;
+            ensure!(output.matches("is not in force").count() == unused, "{output}");
         }
     }
     node.stop().await

@@ -72,6 +72,12 @@ impl Gateway {
         format!("{}{}", text(&self.stdout), text(&self.stderr))
     }
 
+    /// Returns the output once it has a text this often. A line reaches it some time after the response to its request.
+    pub(super) async fn until_logged(&self, text: &str, times: usize) -> anyhow::Result<String> {
+        let has_text = async || Ok(Some(self.output()).filter(|output| output.matches(text).count() >= times));
+        until(text, DEADLINE, has_text).await.with_context(|| self.output())
+    }
+
     /// Returns the resident memory, in KiB.
     pub(super) fn memory_kib(&self) -> anyhow::Result<u64> {
         harness::memory_kib(self.child.id(), "VmRSS")

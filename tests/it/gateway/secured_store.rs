@@ -77,8 +77,8 @@ async fn a_gateway_follows_its_token_file_and_does_not_fail_open_when_it_is_refu
     until("the new token is used", DEADLINE, is_replayed).await?;
     ensure!(upstream.effects() == 1);
 
-    let log = gateway.output();
-    ensure!(log.contains("the store refuses the gateway") && log.contains("TRACE") && log.contains("h2::"));
+    let log = gateway.until_logged("the store refuses the gateway", 1).await?;
+    ensure!(log.contains("TRACE") && log.contains("h2::"));
     ensure!(!log.contains(&first) && !log.contains(&second), "a token is in the log");
     gateway.stop().await
 }
