@@ -103,8 +103,12 @@ def view(holdfast: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[V
         (folder / "backups").mkdir()
         ctl(holdfast, single[0], "backup", "--to", str(folder / "backups"))
         wait_for_line("no more orders")
-        end = time.time()
+        killed = time.time()
         demo.kill()
+        # A failed scrape leaves a node without current values, from the time at which that scrape began.
+        up = f'up{{instance="{nodes["us"]}"}}'
+        wait_until("a later scrape", lambda: prometheus.instant(f"timestamp({up}) > {killed}"))
+        end, _ = prometheus.range(f"{up} == 1", start, killed)[0].points[-1]
         yield View(prometheus, start, end, {"cluster": "demo", "region": "us"})
 
 
