@@ -125,7 +125,7 @@ impl Region {
         {
             let me = (&settings.region, settings.single_region_until());
             let global_view =
-                global.as_ref().and_then(|global| GlobalView::new(global, group.partition(), me, &voters));
+                global.as_ref().and_then(|global| GlobalView::new(global, group.partition(), me, &voters, &homes));
             let (wait_permits, homes) = (Arc::clone(&waiting), Arc::clone(&homes));
             partitions.push(Partition { group, slot, wait_permits, homes, vaults: Arc::clone(&vaults), global_view });
         }

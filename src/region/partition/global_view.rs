@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{EndpointName, Epoch, FencingToken, HomeId, PartitionId, RecordKey, RegionName};
 use crate::consensus::global_groups::{GlobalGroups, Replica};
+use crate::region::config::home_resolver::HomeResolver;
 use crate::region::failure::{Cause, Failure, RETRY, storage_failure};
 use crate::region::partition::remote_voters::RemoteVoters;
 use crate::rules::cluster_config::replication_limits::ReplicationLimits;
@@ -35,6 +36,7 @@ pub(crate) struct GlobalView {
     pub(crate) cached_consistency: Mutex<HashMap<HomeId, CachedConsistency>>,
     /// The other regions, as they vote on registrations.
     pub(crate) voters: Arc<RemoteVoters>,
+    homes: Arc<HomeResolver>,
 }
 
 /// The recorded consistency of a home's endpoints, as cached.
@@ -60,6 +62,7 @@ impl GlobalView {
         partition: PartitionId,
         (me, alone): (&RegionName, Option<Epoch>),
         voters: &Arc<RemoteVoters>,
+        homes: &Arc<HomeResolver>,
     ) -> Option<Arc<Self>> {
         let replica = global.replica(partition)?.clone();
         Some(Arc::new(Self {
@@ -69,6 +72,7 @@ impl GlobalView {
             single_region_until: alone,
             cached_consistency: Mutex::default(),
             voters: Arc::clone(voters),
+            homes: Arc::clone(homes),
         }))
     }
 
@@ -135,9 +139,10 @@ impl GlobalView {
         since.filter(|(_, since)| *since > Epoch::FIRST).collect()
     }
 
-    /// The cluster's limits between regions, as this node has applied them.
+    /// The cluster's limits between regions, as this node has applied them. They are not read from the global group:
+    /// in a cluster that gets its second region, that group has only defaults until the configuration is copied to it.
     pub(crate) fn replication_limits(&self) -> ReplicationLimits {
-        self.global.cluster_config().replication_limits
+        self.homes.cluster_config().replication_limits
     }
 
     /// Converts the result of a read from the global group's store. A storage error stops the replica on this node.

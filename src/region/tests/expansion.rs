@@ -106,6 +106,32 @@ async fn records_and_configuration_are_replicated_before_a_second_region_joins()
     assert_eq!((new.fencing.epoch, new.possible_duplicate), (Epoch(2), false));
 }
 
+/// The homes follow the global groups as soon as those exist, which is before the configuration is copied there. With the
+/// defaults of the empty group they would ignore the operator's bound, and take so long a lease that another epoch has to
+/// shorten it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_regions_own_limits_hold_until_its_configuration_is_copied() {
+    let node = Fixture::extensible(1).await;
+    let region = &node.region;
+    decide(&node, lag_limit(2_000)).await;
+    let configured = region.cluster_config().replication_limits;
+    region.config().change(add_region_command("us", 4), test_deadline()).await.unwrap();
+    region.expansion().start(test_deadline()).await.unwrap();
+    region.global().unwrap().initialize(&region.expansion().global_founders()).await.unwrap();
+
+    let view = first(&node).global_view.as_ref().unwrap();
+    let started = clock::monotonic();
+    let renewed = loop {
+        if let Some(home) = view.replica.home(&eu().home()).filter(|home| home.renewed_in.is_some()) {
+            break home;
+        }
+        assert!(clock::monotonic().since(started) < Duration::from_secs(20), "the home got no lease");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    };
+    assert!(!region.expansion().has_global_config());
+    assert_eq!((renewed.lease_ms, view.replication_limits()), (configured.home_lease_ms, configured));
+}
+
 /// The home gets its first epoch beside other regions: running calls end before, and the router sends new ones again.
 #[tokio::test]
 async fn no_call_begins_while_the_first_shared_epoch_is_opened() {
