@@ -20,6 +20,7 @@ from .bug import Bug
 from .clients import Clients
 from .soak import cost, faults, kills, languages, latency, sagas
 from .soak.fleet import Setup
+from .soak.orders import SIZES
 from .store import single_node
 from .suite import Failure, Suite
 from .targets import TARGETS, Target
@@ -48,7 +49,7 @@ _SOAKS = {
     "languages": _Soak(languages.run, 5, [(planted.BUGS["replay"], 1, "there are 2 effects")]),
     "faults": _Soak(faults.run, 300, [(planted.TAKES_A_CUT_FOR_AN_OUTAGE, 30, "ran again")]),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
-    "cost": _Soak(cost.run, 4000, []),
+    "cost": _Soak(cost.run, 1500, []),
 }
 #: The long tests of which `test` has a short run, with its size.
 _SHORT_RUNS = {"kills": 8, "sagas": 30, "languages": 1}
@@ -75,6 +76,7 @@ def _arguments() -> argparse.Namespace:
     soak.add_argument("--only", nargs="+", choices=_SOAKS, default=list(_SOAKS))
     soak.add_argument("--targets", nargs="+", choices=TARGETS, default=list(TARGETS))
     soak.add_argument("--rows", nargs="+", choices=faults.ROWS, default=[], help="of the table of faults")
+    soak.add_argument("--bodies", nargs="+", choices=SIZES, default=[], help="of the table of cost")
     soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
     soak.add_argument("--size", type=int, help="number of kills, sagas, rounds of keys, or requests")
     arguments = parser.parse_args()
@@ -158,7 +160,7 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
             print(f"{name}, with a middleware that {bug.does}: {found if message in found else 'FAILED to find it'}")
             passed &= message in found
         print(f"{name}: to repeat it, run sdk/conformance/check soak --only {name} --seed {arguments.seed}")
-        setup = Setup(targets, folder, arguments.seed, rows=tuple(arguments.rows))
+        setup = Setup(targets, folder, arguments.seed, rows=tuple(arguments.rows), bodies=tuple(arguments.bodies))
         figures = await _outcome(soak, setup, arguments.size or soak.size)
         print("\n".join(f"  {figure}: {value}" for figure, value in figures.items()))
         passed &= "FAILED" not in figures

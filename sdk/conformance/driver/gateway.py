@@ -4,6 +4,7 @@ import asyncio
 import base64
 import gzip
 import json
+import secrets
 from pathlib import Path
 from typing import cast
 
@@ -17,6 +18,7 @@ PROCESS_OPTIONS = {"methods": "protect", "pages": "pages"}
 _ROUTE_OPTIONS = ("profile", "in_flight", "on_failure", "stage", "max_request_bytes", "endpoint", "key", "scope_header")
 _ROUTE_FLAGS = ("repeatable", "shared_keys")
 _ROUTE_DURATIONS = ("lease", "retention", "wait", "work_limit")
+_PADDING = secrets.token_hex(500_000)
 
 
 def settings(port: int, nodes: list[str], upstream_port: int, mounts: dict[str, Object], folder: Path) -> str:
@@ -42,6 +44,11 @@ def settings(port: int, nodes: list[str], upstream_port: int, mounts: dict[str, 
     return "\n[[route]]\n".join(tables)
 
 
+def credentials(ca_file: str, token_file: str) -> str:
+    """Returns the first lines of the settings of a gateway that calls the store with TLS and an access token."""
+    return f"store_tls = {_toml({'ca': ca_file})}\ntoken_file = {_toml(token_file)}\n"
+
+
 class Upstream:
     """A service that knows nothing of the store. It reads the execution from the headers that the gateway adds."""
 
@@ -52,7 +59,8 @@ class Upstream:
     async def handle(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
         """Serves one request."""
         if request.target == "/ready" or request.target.endswith("/bare"):
-            writer.write(wire.json_response({"ok": True}, 200 if request.method == "GET" else 201).encode())
+            result = {"padding": _PADDING[: int(request.header("conformance-padding") or 0)]}
+            writer.write(wire.json_response(result, 200 if request.method == "GET" else 201).encode())
             return
         answer = await self._ledger.report(_report(request))
         if answer.get("throw"):

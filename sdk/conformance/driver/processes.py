@@ -160,8 +160,8 @@ class Process:
 
     def processor_time_s(self) -> float:
         """Returns the time that the running processes of the group have used, in user mode and in the kernel."""
-        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids())
-        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+        # The clocks that `clock_getcpuclockid` would name. The times in /proc have steps of 10 ms.
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self.pids())
 
     def pids(self) -> list[int]:
         """Returns the ids of the processes in the group."""

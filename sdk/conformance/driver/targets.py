@@ -25,6 +25,8 @@ class Target:
     has_sagas: bool = True
     #: Number of requests that a process serves at a time, if each needs a thread.
     threads: int | None = None
+    #: Whether it has the route `/job/bare`.
+    has_bare_job: bool = False
 
     def command(self, config: Path) -> list[str | Path]:
         """Returns the command that starts the server with this configuration."""
@@ -44,11 +46,12 @@ TARGETS = {
     for target in [
         Target("tower", "Rust"),
         Target("gateway", "Rust", has_sagas=False),
-        *(Target(name, "TypeScript") for name in ("express4", "express5", "fastify", "hono")),
-        *(Target(name, "Python") for name in ("fastapi", "starlette")),
+        *(Target(name, "TypeScript", has_bare_job=True) for name in ("express4", "express5")),
+        *(Target(name, "TypeScript") for name in ("fastify", "hono")),
+        *(Target(name, "Python", has_bare_job=True) for name in ("fastapi", "starlette")),
         *(Target(name, "Python", workers=4, threads=32) for name in ("flask", "django")),
-        Target("nethttp", "Go", has_sagas=False),
-        Target("spring", "Java", has_sagas=False, threads=200),
+        Target("nethttp", "Go", has_sagas=False, has_bare_job=True),
+        Target("spring", "Java", has_sagas=False, threads=200, has_bare_job=True),
     ]
 }
 
@@ -86,6 +89,14 @@ class Server:
         """Adds members to the configuration of a server that is no gateway, before its start."""
         file = self.processes[self.port].log.with_suffix(".config")
         file.write_text(json.dumps(json.loads(file.read_text()) | members))
+
+    def use_tls(self, ca_file: str, token_file: str) -> None:
+        """Lets the server call the store with TLS and an access token, from its next start."""
+        if self.target.name == "gateway":
+            file = self.processes[self.port].log.with_suffix(".config")
+            file.write_text(gateway.credentials(ca_file, token_file) + file.read_text())
+        else:
+            self.configure({"ca_file": ca_file, "token_file": token_file})
 
     def port_of(self, path: str) -> int:
         """Returns the port that serves a path."""

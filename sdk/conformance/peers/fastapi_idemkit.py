@@ -1,6 +1,7 @@
 """FastAPI with idemkit. Arguments: the folder of idemkit, its port, the port of Redis, and the certificate of Redis."""
 
 import importlib
+import secrets
 import sys
 
 import uvicorn
@@ -11,12 +12,13 @@ packages, port, redis_port, ca_file = sys.argv[1:]
 sys.path.append(packages)
 idemkit = importlib.import_module("idemkit")
 app, mount = FastAPI(), FastAPI()
+padding = secrets.token_hex(500_000)
 
 
 @mount.post("/bare")
 async def bare(request: Request) -> Response:
     await request.body()
-    return JSONResponse({"ok": True}, 201)
+    return JSONResponse({"padding": padding[: int(request.headers["conformance-padding"])]}, 201)
 
 
 backend = idemkit.RedisBackend.from_url(f"rediss://127.0.0.1:{redis_port}?ssl_ca_certs={ca_file}")

@@ -57,6 +57,7 @@ class Service:
         app = self._framework(lifespan=self._lifespan)
         app.add_route("/ready", lambda _: Response())
         app.add_route("/bare", self._bare, ["POST"])
+        app.add_route("/job/bare", self._bare_job, ["POST"])
         app.add_route("/recover", self._recover, ["POST"])
         app.add_route("/run/{policy}", self._job, ["POST"])
         app.add_route("/consume/{policy}", self._job, ["POST"])
@@ -108,7 +109,15 @@ class Service:
 
     async def _bare(self, request: Request) -> Response:
         await request.body()
-        return JSONResponse({"ok": True}, 201)
+        return JSONResponse(scripted.bare_result(request.headers.get("conformance-padding")), 201)
+
+    async def _bare_job(self, request: Request) -> Response:
+        async def work(_execution: Execution) -> Envelope:
+            return Envelope.json(201, scripted.bare_result(request.headers.get("conformance-padding")))
+
+        payload = Payload.json((await request.body()).decode())
+        result = await self._client.run(request.headers["idempotency-key"], payload, work)
+        return Response(result.envelope.body, 201, {"idempotency-status": result.status})
 
     async def _scripted(self, request: Request) -> Response:
         query: bytes = request.scope["query_string"]

@@ -56,7 +56,7 @@ def serve(target: str, config: Json) -> None:
 
     def bare(request: HttpRequest) -> HttpResponseBase:
         request.read()
-        return HttpResponse(b'{"ok":true}', status=201, content_type="application/json")
+        return JsonResponse(scripted.bare_result(request.headers.get("conformance-padding")), status=201)
 
     def saga(request: HttpRequest) -> HttpResponseBase:
         return to_response(service.saga.run(json.loads(request.body)))

@@ -26,7 +26,7 @@ def compressed(request: Request, response: Response) -> Response:
 
 def bare() -> tuple[Json, int]:
     flask.request.get_data()
-    return {"ok": True}, 201
+    return scripted.bare_result(flask.request.headers.get("conformance-padding")), 201
 
 
 def mounted(service: Service, mount: Json) -> flask.Flask:

@@ -30,6 +30,7 @@ Json = dict[str, Any]
 
 METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
 DRIVER_TIMEOUT = 120
+_PADDING = os.urandom(500_000).hex()
 _RULES = (
     "profile",
     "in_flight",
@@ -83,6 +84,11 @@ def options(mount: Json, header: Callable[[Any, str], str | None]) -> Options:
 
 def tenant(config: Json, header: str | None) -> str | None:
     return None if header == "-" else config["tenant"] if header is None else header
+
+
+def bare_result(padding: str | None) -> Json:
+    """`padding` is the header `Conformance-Padding`."""
+    return {"padding": _PADDING[: int(padding or 0)]}
 
 
 def effect(case: str | None, method: str, target: str, body: bytes) -> Json:

@@ -5,12 +5,20 @@ import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import compression from "compression";
 import { executionOf, idempotency, send } from "holdfast-client/express";
+import { bareResult } from "./script.mjs";
 
 export async function listen({ target, client, config, script }) {
   const { default: express } = await import(target === "express4" ? "express4" : "express");
   // Express 4 does not look at the promise of a handler.
   const handle = (handler) => (req, res, next) => handler(req, res).catch(next);
-  const bare = [express.raw({ type: () => true }), (_req, res) => res.status(201).json({ ok: true })];
+  const raw = express.raw({ type: () => true, limit: "1mb" });
+  const bare = [raw, (req, res) => res.status(201).json(bareResult(req.get("conformance-padding")))];
+  const bareJob = handle(async (req, res) => {
+    const work = async () => bareResult(req.get("conformance-padding"));
+    const options = { tenant: config.tenant };
+    const { status, value } = await client.run(req.get("idempotency-key"), req.body.toString(), work, options);
+    res.status(201).set("idempotency-status", status).json(value);
+  });
   const scripted = handle(async (req, res) => {
     const { status, headers, body } = await script.effect({
       name: req.get("conformance-case"),
@@ -29,6 +37,7 @@ export async function listen({ target, client, config, script }) {
   const app = express().disable("x-powered-by");
   app.get("/ready", (_req, res) => res.end());
   app.post("/bare", bare);
+  app.post("/job/bare", raw, bareJob);
   app.post(
     "/recover",
     handle(async (req, res) => res.json(await script.recover(script.tenant(req.get("conformance-tenant"))))),

@@ -6,12 +6,13 @@ import compress from "@fastify/compress";
 import compression from "compression";
 import Fastify from "fastify";
 import { executionOf, idempotency } from "holdfast-client/fastify";
+import { bareResult } from "./script.mjs";
 
 export async function listen({ client, config, script }) {
   const app = Fastify();
   app.removeAllContentTypeParsers();
   app.addContentTypeParser("*", (request, payload) => request.early ?? buffer(payload));
-  const bare = (_request, reply) => reply.code(201).send({ ok: true });
+  const bare = (request, reply) => reply.code(201).send(bareResult(request.headers["conformance-padding"]));
   const scripted = async (request, reply) => {
     const { status, headers, body } = await script.effect({
       name: request.headers["conformance-case"],

@@ -5,11 +5,12 @@ import { serve } from "@hono/node-server";
 import { executionOf, idempotency } from "holdfast-client/hono";
 import { Hono } from "hono";
 import { compress } from "hono/compress";
+import { bareResult } from "./script.mjs";
 
 export async function listen({ client, config, script }) {
   const bare = async (c) => {
     await c.req.arrayBuffer();
-    return c.json({ ok: true }, 201);
+    return c.json(bareResult(c.req.header("conformance-padding")), 201);
   };
   const describe = async (c) => ({
     name: c.req.header("conformance-case"),

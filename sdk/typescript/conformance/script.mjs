@@ -1,7 +1,12 @@
 // What the servers of all frameworks share: the options of a mount, the scripted handler, and the saga.
 
-import { createHash } from "node:crypto";
+import { createHash, randomBytes } from "node:crypto";
 import { NotNow, Refused, Saga } from "holdfast-client";
+
+const PADDING = randomBytes(500_000).toString("hex");
+
+/** The result of the bare handler, for the value of the header `Conformance-Padding`. */
+export const bareResult = (padding) => ({ padding: PADDING.slice(0, Number(padding ?? 0)) });
 
 export class Script {
   constructor(client, config) {

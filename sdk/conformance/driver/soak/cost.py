@@ -1,35 +1,48 @@
-"""Measures the processor time that an order takes in a service: unprotected, with Holdfast, and with Redis."""
+"""Measures the processor time of an order in a service and its store: unprotected, with Holdfast, and with Redis."""
 
-import asyncio
 import contextlib
 import dataclasses
+import os
 import secrets
 import statistics
+import time
 from pathlib import Path
 
 from .. import wire
 from ..ledger import Ledger
 from ..processes import SUITE, Process, free_port, output_of, required_path
 from ..store import Store, single_node
-from ..targets import Server
+from ..targets import MOUNTS, Server, Target
 from ..values import Object, require
 from .fleet import Setup
+from .orders import SIZES, Size, send_all
 
-_CALLERS = 64
-#: The first rounds do not count: Node.js and the JVM compile meanwhile.
-_WARM_UP_ROUNDS, _ROUNDS = 2, 3
+_ROUNDS = 3
+#: How long the first rounds of each size do not count, in seconds: Node.js and the JVM compile meanwhile. A new
+#: process gets twice that time before.
+_WARM_UP_S = {"TypeScript": 3, "Java": 15}
 _IDEMKIT = "idemkit==1.0.2"
 
 
 @dataclasses.dataclass(frozen=True)
 class _Route:
-    process: Process
+    """A way to serve an order: the service, and the store that it uses."""
+
+    service: Process
     port: int
     path: str
+    store: Process | None = None
+    #: Whether each order is then sent again, which is measured by itself.
+    is_replayed: bool = False
+    #: Whether responses have `Idempotency-Status`.
+    has_status: bool = True
 
 
 async def run(setup: Setup, orders: int) -> Object:
-    """Returns the medians of each target. Both stores use TLS and sync every write. `orders` is the size of a round."""
+    """Returns the medians for each target and size, as the time of the service + that of the store.
+
+    Both stores use TLS and sync every write. `orders` is the size of a round of tiny orders.
+    """
     key, certificate, token = (str(setup.folder / name) for name in ("key.pem", "certificate.pem", "token"))
     await output_of(
         *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
@@ -38,39 +51,58 @@ async def run(setup: Setup, orders: int) -> Object:
     )
     # The service sends it with each call. Checking it would be work of the node.
     Path(token).write_text(f"hfat_{secrets.token_urlsafe(32)}")
+    # The suite's JVM has only the quick compiler. Services have the other one too, and only that uses the processor's
+    # instructions for TLS and base64.
+    os.environ["_JAVA_OPTIONS"] = "-XX:TieredStopAtLevel=4"
     node = single_node(setup.folder, "cost", "--tls", "allow", "--tls-cert", certificate, "--tls-key", key)
     figures: Object = {}
     with contextlib.ExitStack() as stores:
+        stores.callback(os.environ.pop, "_JAVA_OPTIONS")
         stores.callback(node.kill)
-        redis_port = _start_redis(setup.folder, key, certificate, stores)
         await Store([node]).start()
-        # The gateway is no part of a service.
-        for target in (target for target in setup.targets if target.name != "gateway"):
-            server = Server(dataclasses.replace(target, workers=1), setup.folder, Ledger(), [node.port], {"plain": {}})
-            server.configure({"ca_file": certificate, "token_file": token})
-            process = server.processes[server.port]
-            routes = {"unprotected": _Route(process, server.port, "/bare")}
-            routes["Holdfast"] = _Route(process, server.port, "/plain/bare")
+        for target in setup.targets:
+            mounts = {name: MOUNTS[name] for name in ("plain", "hook")}
+            server = Server(dataclasses.replace(target, workers=1), setup.folder, Ledger(), [node.port], mounts)
+            server.use_tls(certificate, token)
+            routes = _routes_of(server, node.process)
             with contextlib.ExitStack() as services:
                 services.callback(server.kill)
                 await server.start()
-                if peer := await _start_peer(target.name, setup.folder, [str(redis_port), certificate], services):
+                if peer := await _start_peer(target.name, setup.folder, key, certificate, services):
                     routes["Redis"] = peer
-                figures[target.name] = await _compare(routes, orders)
+                await _warm_up(routes, SIZES["tiny"], orders, 2 * _WARM_UP_S.get(target.language, 0))
+                for size in setup.bodies or SIZES:
+                    figures[f"{target.name}, {size}"] = await _compare(target, routes, SIZES[size], orders)
     return figures
 
 
-def _start_redis(folder: Path, key: str, certificate: str, stack: contextlib.ExitStack) -> int:
-    port = free_port()
+def _routes_of(server: Server, node: Process) -> dict[str, _Route]:
+    bare = _Route(server.processes[server.port], server.port, "/bare", has_status=False)
+    protected = dataclasses.replace(bare, store=node, has_status=True)
+    routes = {
+        "unprotected": bare,
+        "request": dataclasses.replace(protected, path="/plain/bare", is_replayed=True),
+        "webhook": dataclasses.replace(protected, path="/hook/bare"),
+    }
+    if server.target.has_bare_job:
+        routes["job"] = dataclasses.replace(protected, path="/job/bare")
+    return routes
+
+
+def _start_redis(folder: Path, port: int, key: str, certificate: str, stack: contextlib.ExitStack) -> Process:
     flags = ["--bind", wire.HOST, "--port", "0", "--tls-port", str(port), "--tls-auth-clients", "no"]
     flags += ["--tls-cert-file", certificate, "--tls-key-file", key, "--appendonly", "yes", "--appendfsync", "always"]
+    # Copies of its data would be made by other processes, at times that depend on the other rows.
+    flags += ["--appenddirname", f"redis-{port}", "--save", "", "--auto-aof-rewrite-percentage", "0"]
     redis = Process(["redis-server", "--dir", folder, *flags], folder / "redis.log")
     stack.callback(redis.kill)
     redis.start()
-    return port
+    return redis
 
 
-async def _start_peer(target: str, folder: Path, redis: list[str], stack: contextlib.ExitStack) -> _Route | None:
+async def _start_peer(
+    target: str, folder: Path, key: str, certificate: str, stack: contextlib.ExitStack
+) -> _Route | None:
     if target == "express5":
         command = ["node", SUITE / "peers/express-redis.mjs"]
     elif target == "fastapi":
@@ -79,42 +111,56 @@ async def _start_peer(target: str, folder: Path, redis: list[str], stack: contex
         command = [python, SUITE / "peers/fastapi_idemkit.py", packages]
     else:
         return None
-    port = free_port()
-    process = Process([*command, str(port), *redis], folder / f"{target}-peer.log")
+    port, redis_port = free_port(), free_port()
+    redis = _start_redis(folder, redis_port, key, certificate, stack)
+    process = Process([*command, str(port), str(redis_port), certificate], folder / f"{target}-peer.log")
     stack.callback(process.kill)
     process.start()
 
     async def is_ready() -> bool:
-        return (await wire.send(port, _order("/plain/bare"))).status == 201
+        # idemkit opens a connection to Redis for each caller. That blocks it for seconds, and some get a 503.
+        tiny = SIZES["tiny"]
+        orders = [tiny.new_order("/plain/bare").encode() for _ in range(20 * tiny.callers)]
+        with contextlib.suppress(ConnectionRefusedError):
+            return await send_all(port, orders, tiny.callers) == {(201, None)}
+        return False
 
     await process.wait_until(is_ready)
-    return _Route(process, port, "/plain/bare")
+    return _Route(process, port, "/plain/bare", redis, is_replayed=True, has_status=False)
 
 
-async def _compare(routes: dict[str, _Route], orders: int) -> str:
+async def _compare(target: Target, routes: dict[str, _Route], size: Size, orders: int) -> str:
     """The routes take turns, because the speed of a machine varies."""
-    costs_us = {name: list[float]() for name in routes}
-    each = max(orders // _CALLERS, 1)
-    for _ in range(_WARM_UP_ROUNDS + _ROUNDS):
-        for name, route in routes.items():
-            before_s = route.process.processor_time_s()
-            await asyncio.gather(*(_call(route, each) for _ in range(_CALLERS)))
-            costs_us[name].append(1e6 * (route.process.processor_time_s() - before_s) / (each * _CALLERS))
-    return ", ".join(f"{name} {statistics.median(costs[-_ROUNDS:]):.0f} us" for name, costs in costs_us.items())
+    await _warm_up(routes, size, orders, _WARM_UP_S.get(target.language, 0))
+    rounds = [await _round(routes, size, orders) for _ in range(_ROUNDS)]
+    medians = {name: zip(*(costs[name] for costs in rounds), strict=True) for name in rounds[0]}
+    cells = (f"{name} {' + '.join(f'{statistics.median(us):.0f}' for us in parts)}" for name, parts in medians.items())
+    return ", ".join(cells) + " us"
 
 
-async def _call(route: _Route, orders: int) -> None:
-    while orders:
-        reader, writer = await asyncio.open_connection(wire.HOST, route.port)
-        with contextlib.closing(writer):
-            response = wire.Response()
-            # Tomcat closes a connection after 100 requests.
-            while orders and response.header("connection") != "close":
-                orders, response = orders - 1, wire.Response()
-                writer.write(_order(route.path).encode())
-                await wire.read_response(reader, response)
-                require(response.status == 201, f"{route.process.log.stem} answered {response.status}")
+async def _warm_up(routes: dict[str, _Route], size: Size, orders: int, seconds: float) -> None:
+    warm_at = time.monotonic() + seconds
+    await _round(routes, size, orders)
+    while time.monotonic() < warm_at:
+        await _round(routes, size, orders)
 
 
-def _order(path: str) -> wire.Request:
-    return wire.Request("POST", path, headers=[*wire.JSON, ("idempotency-key", secrets.token_hex(16))], body=b"{}")
+async def _round(routes: dict[str, _Route], size: Size, tiny_orders: int) -> dict[str, list[float]]:
+    costs_us: dict[str, list[float]] = {}
+    for name, route in routes.items():
+        orders = [size.new_order(route.path).encode() for _ in range(size.share_of(tiny_orders))]
+        costs_us[name] = await _measure(route, size, orders, "executed")
+        if route.is_replayed:
+            costs_us[f"{name} replayed"] = await _measure(route, size, orders, "replayed")
+    return costs_us
+
+
+async def _measure(route: _Route, size: Size, orders: list[bytes], status: str) -> list[float]:
+    """Returns the microseconds for each order in the service, and in the store if there is one."""
+    processes = [route.service, *filter(None, [route.store])]
+    before_s = [process.processor_time_s() for process in processes]
+    answers = await send_all(route.port, orders, size.callers)
+    after_s = [process.processor_time_s() for process in processes]
+    expected = {(201, status if route.has_status else None)}
+    require(answers == expected, f"{route.service.log.stem} answered {route.path} with {answers}, not {expected}")
+    return [1e6 * (after - before) / len(orders) for before, after in zip(before_s, after_s, strict=True)]

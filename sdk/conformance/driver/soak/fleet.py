@@ -30,6 +30,8 @@ class Setup:
     bug: Bug = NO_BUG
     #: The rows of the table of faults. Without any, all run.
     rows: tuple[str, ...] = ()
+    #: The sizes in the table of cost. Without any, all are measured.
+    bodies: tuple[str, ...] = ()
 
 
 class Fleet:

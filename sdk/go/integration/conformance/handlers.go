@@ -4,13 +4,16 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
+	"strconv"
 	"strings"
 	"time"
 
@@ -38,12 +41,35 @@ var (
 		"stored": holdfast.Store, "released": holdfast.Release, "lapses": holdfast.Lapse,
 		"release": holdfast.Release, "lapse": holdfast.Lapse,
 	}
+	padding      = randomHex(1_000_000)
 	driverClient = &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: 2 * time.Minute}
 )
 
 func bare(w http.ResponseWriter, r *http.Request) {
 	must(io.Copy(io.Discard, r.Body))
-	must(holdfast.JSON(http.StatusCreated, object{"ok": true})).ServeHTTP(w, r)
+	must(bareResult(r)).ServeHTTP(w, r)
+}
+
+func bareJob(client *holdfast.Client, tenant string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		op := holdfast.Operation{Tenant: tenant, Key: r.Header.Get("Idempotency-Key"), Request: string(must(io.ReadAll(r.Body)))}
+		result := must(client.Do(r.Context(), op, func(context.Context, *holdfast.Execution) (holdfast.Response, error) {
+			return bareResult(r)
+		}))
+		w.Header().Set("Idempotency-Status", string(result.Verdict))
+		result.ServeHTTP(w, r)
+	}
+}
+
+func bareResult(r *http.Request) (holdfast.Response, error) {
+	length := must(strconv.Atoi(cmp.Or(r.Header.Get("Conformance-Padding"), "0")))
+	return holdfast.JSON(http.StatusCreated, object{"padding": padding[:length]})
+}
+
+func randomHex(length int) string {
+	random := make([]byte, length/2)
+	rand.Read(random)
+	return hex.EncodeToString(random)
 }
 
 // scripted calls the driver with the context of its request, so a cancellation that reaches it fails the scenario.

@@ -76,6 +76,7 @@ func main() {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /ready", func(http.ResponseWriter, *http.Request) {})
 	mux.HandleFunc("POST /bare", bare)
+	mux.HandleFunc("POST /job/bare", bareJob(client, c.Tenant))
 	mux.HandleFunc("POST /run/{policy}", job(client, c))
 	for name, m := range c.Mounts {
 		protection := must(holdfast.NewMiddleware(client, m.options(c.Tenant)))

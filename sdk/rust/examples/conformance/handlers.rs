@@ -1,5 +1,7 @@
 //! The handlers of the suite's routes, and its saga.
 
+use std::sync::LazyLock;
+
 use anyhow::{Context as _, anyhow};
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
@@ -88,8 +90,11 @@ struct ScriptedRefusal {
     status: Option<u16>,
 }
 
-pub(crate) async fn bare(_body: bytes::Bytes) -> (StatusCode, Json<Value>) {
-    (StatusCode::CREATED, Json(json!({ "ok": true })))
+pub(crate) async fn bare(headers: HeaderMap, _body: bytes::Bytes) -> (StatusCode, Json<Value>) {
+    static PADDING: LazyLock<String> =
+        LazyLock::new(|| (0..15_625_u32).map(|number| hex::encode(Sha256::digest(number.to_le_bytes()))).collect());
+    let length = headers.get("conformance-padding").and_then(|value| value.to_str().ok()?.parse().ok());
+    (StatusCode::CREATED, Json(json!({ "padding": PADDING.get(..length.unwrap_or(0)) })))
 }
 
 /// Reports the execution to the driver, and responds as the driver says.

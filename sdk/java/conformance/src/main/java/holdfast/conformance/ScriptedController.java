@@ -23,6 +23,7 @@ import java.net.HttpURLConnection;
 import java.net.Proxy;
 import java.net.URI;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.concurrent.atomic.AtomicBoolean;
 import org.springframework.web.bind.annotation.GetMapping;
@@ -34,6 +35,7 @@ import org.springframework.web.bind.annotation.RestController;
 @RestController
 class ScriptedController {
     private static final int DRIVER_LIMIT_MS = 120_000;
+    private static final String PADDING = Bytes.hex(Bytes.random(500_000));
 
     private final String driver;
     private final HoldfastClient client;
@@ -50,10 +52,17 @@ class ScriptedController {
         response.setStatus(200);
     }
 
-    @PostMapping({"/bare", "/plain/bare"})
+    @PostMapping({"/bare", "/plain/bare", "/hook/bare"})
     void bare(HttpServletRequest request, HttpServletResponse response) throws IOException {
         request.getInputStream().readAllBytes();
-        Responses.send(response, Envelope.json(201, "{\"ok\":true}"));
+        Responses.send(response, bareResult(request));
+    }
+
+    @PostMapping("/job/bare")
+    void bareJob(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        Result result = client.run(job(request, request.getInputStream().readAllBytes()), _ -> bareResult(request));
+        response.setHeader("idempotency-status", result.status().name().toLowerCase(Locale.ROOT));
+        Responses.send(response, result.envelope());
     }
 
     @PostMapping("/run/*")
@@ -129,6 +138,11 @@ class ScriptedController {
         }
         failIf(script.get("throw"));
         return Envelope.of(204);
+    }
+
+    private static Envelope bareResult(HttpServletRequest request) {
+        int length = Math.max(request.getIntHeader("conformance-padding"), 0);
+        return Envelope.json(201, "{\"padding\":\"" + PADDING.substring(0, length) + "\"}");
     }
 
     private static Envelope releaseAndThrow(Execution execution) {
