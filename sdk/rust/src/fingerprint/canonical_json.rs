@@ -5,7 +5,9 @@
 //!
 //! Not included: a document tree, and reasons for a rejection. The caller falls back to the bytes of the body.
 
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::MAX_JSON_DEPTH;
@@ -54,6 +56,8 @@ struct Reader<'a> {
     matched: bool,
     out: Vec<u8>,
     scratch: Vec<u8>,
+    /// The members of all objects that are open, the innermost last. A list for each object would be an allocation.
+    open_members: Vec<Member<'a>>,
 }
 
 /// A parsed member of an object: its name, and its range in `out` (empty if it is excluded).
@@ -65,7 +69,8 @@ struct Member<'a> {
 impl<'a> Reader<'a> {
     fn read(text: &'a str, members: &'a Members, numbers: Numbers) -> Option<Self> {
         let out = Vec::with_capacity(text.len());
-        let mut reader = Self { text, at: 0, members, numbers, matched: false, out, scratch: Vec::new() };
+        let (scratch, open_members) = (Vec::new(), Vec::new());
+        let mut reader = Self { text, at: 0, members, numbers, matched: false, out, scratch, open_members };
         reader.blanks();
         reader.value(members.root(), 0)?;
         reader.blanks();
@@ -77,11 +82,7 @@ impl<'a> Reader<'a> {
         match self.peek()? {
             b'{' => self.object(scope, depth),
             b'[' => self.array(scope, depth),
-            b'"' => {
-                let text = self.string()?;
-                write_string(&mut self.out, &text);
-                Some(())
-            }
+            b'"' => self.string(|_, _| {}).map(drop),
             b't' => self.literal("true"),
             b'f' => self.literal("false"),
             b'n' => self.literal("null"),
@@ -92,51 +93,50 @@ impl<'a> Reader<'a> {
     fn object(&mut self, scope: Scope, depth: usize) -> Option<()> {
         self.open(b'{', depth)?;
         let start = self.out.len();
-        let mut members = Vec::new();
+        let first = self.open_members.len();
         if self.eat(b'}') {
-            return self.close_object(start, members);
+            return self.close_object(start, first);
         }
         loop {
             self.blanks();
-            let name = self.string()?;
+            let from = self.out.len();
+            let name = self.name()?;
             self.blanks();
             self.expect(b':')?;
             self.blanks();
             let child = self.child(scope, depth, &name);
-            let from = self.out.len();
-            write_string(&mut self.out, &name);
             self.out.push(b':');
             self.value(child, depth + 1)?;
             self.drop_excluded(child, from);
-            members.push(Member { name, written: from..self.out.len() });
+            self.open_members.push(Member { name, written: from..self.out.len() });
             self.blanks();
             if self.eat(b',') {
                 continue;
             }
             self.expect(b'}')?;
-            return self.close_object(start, members);
+            return self.close_object(start, first);
         }
     }
 
-    /// Sorts the members, which are written from `start` on, by UTF-16 code units (RFC 8785 section 3.2.3). `None` if a
-    /// name occurs twice.
-    fn close_object(&mut self, start: usize, mut members: Vec<Member<'a>>) -> Option<()> {
-        members.sort_unstable_by(|a, b| a.name.encode_utf16().cmp(b.name.encode_utf16()));
-        if members.is_sorted_by(|a, b| a.name != b.name) {
-            self.scratch.clear();
-            self.scratch.push(b'{');
-            for member in members.into_iter().filter(|member| !member.written.is_empty()) {
-                if self.scratch.len() > 1 {
-                    self.scratch.push(b',');
-                }
-                self.scratch.extend_from_slice(self.out.get(member.written)?);
-            }
-            self.scratch.push(b'}');
-            self.out.truncate(start);
-            self.out.extend_from_slice(&self.scratch);
-            return Some(());
+    /// Sorts the members from `first` on, which are written from `start` on. `None` if a name occurs twice.
+    fn close_object(&mut self, start: usize, first: usize) -> Option<()> {
+        let members = self.open_members.get_mut(first..)?;
+        members.sort_unstable_by(|a, b| compare_names(&a.name, &b.name));
+        if !members.is_sorted_by(|a, b| a.name != b.name) {
+            return None;
         }
-        None
+        self.scratch.clear();
+        self.scratch.push(b'{');
+        for member in self.open_members.drain(first..).filter(|member| !member.written.is_empty()) {
+            if self.scratch.len() > 1 {
+                self.scratch.push(b',');
+            }
+            self.scratch.extend_from_slice(self.out.get(member.written)?);
+        }
+        self.scratch.push(b'}');
+        self.out.truncate(start);
+        self.out.extend_from_slice(&self.scratch);
+        Some(())
     }
 
     fn array(&mut self, scope: Scope, depth: usize) -> Option<()> {
@@ -230,20 +230,33 @@ impl<'a> Reader<'a> {
         (self.at > start).then_some(())
     }
 
-    /// Reads a string (RFC 8259 section 7) and decodes its escapes.
-    fn string(&mut self) -> Option<Cow<'a, str>> {
+    /// Reads and writes the name of a member, and returns it with its escapes decoded.
+    fn name(&mut self) -> Option<Cow<'a, str>> {
+        let mut decoded = String::new();
+        let rest = self.string(|plain, escaped| {
+            decoded.push_str(plain);
+            decoded.push(escaped);
+        })?;
+        Some(if decoded.is_empty() { Cow::Borrowed(rest) } else { Cow::Owned(decoded + rest) })
+    }
+
+    /// Reads and writes a string (RFC 8259 section 7). Shows each escaped character to `on_escape`, with the text since
+    /// the one before, and returns the text after the last one.
+    fn string(&mut self, mut on_escape: impl FnMut(&str, char)) -> Option<&'a str> {
         self.expect(b'"')?;
-        let plain = self.plain()?;
-        if self.eat(b'"') {
-            return Some(Cow::Borrowed(plain));
-        }
-        let mut text = plain.to_owned();
-        while !self.eat(b'"') {
+        self.out.push(b'"');
+        loop {
+            let plain = self.plain()?;
+            self.out.extend_from_slice(plain.as_bytes());
+            if self.eat(b'"') {
+                self.out.push(b'"');
+                return Some(plain);
+            }
             self.expect(b'\\')?;
-            text.push(self.escape()?);
-            text.push_str(self.plain()?);
+            let escaped = self.escape()?;
+            write_character(&mut self.out, escaped);
+            on_escape(plain, escaped);
         }
-        Some(Cow::Owned(text))
     }
 
     /// Reads up to a quote, a backslash or a control character (which is not valid in a string). `None` at the end of
@@ -308,29 +321,30 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Writes a string as RFC 8785 section 3.2.2.2 defines it: escapes only where JSON requires them, in their short form
-/// if there is one.
-fn write_string(out: &mut Vec<u8>, text: &str) {
-    out.push(b'"');
-    if !text.bytes().any(|byte| matches!(byte, b'"' | b'\\' | ..0x20)) {
-        out.extend_from_slice(text.as_bytes());
-        out.push(b'"');
-        return;
+/// Compares by UTF-16 code units (RFC 8785 section 3.2.3). Their order differs from that of UTF-8 only between characters
+/// beyond U+FFFF and those from U+E000 on.
+fn compare_names(a: &str, b: &str) -> Ordering {
+    match a.bytes().zip(b.bytes()).find(|(a, b)| a != b) {
+        None => a.len().cmp(&b.len()),
+        Some((0xEE.., 0xEE..)) => a.encode_utf16().cmp(b.encode_utf16()),
+        Some((a, b)) => a.cmp(&b),
     }
-    for byte in text.bytes() {
-        match byte {
-            b'"' => out.extend_from_slice(br#"\""#),
-            b'\\' => out.extend_from_slice(br"\\"),
-            0x08 => out.extend_from_slice(br"\b"),
-            0x09 => out.extend_from_slice(br"\t"),
-            0x0A => out.extend_from_slice(br"\n"),
-            0x0C => out.extend_from_slice(br"\f"),
-            0x0D => out.extend_from_slice(br"\r"),
-            0x00..0x20 => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
-            _ => out.push(byte),
-        }
+}
+
+/// Writes a character of a string as RFC 8785 section 3.2.2.2 defines it: escaped only where JSON requires it, in the
+/// short form if there is one.
+fn write_character(out: &mut Vec<u8>, character: char) {
+    match character {
+        '"' => out.extend_from_slice(br#"\""#),
+        '\\' => out.extend_from_slice(br"\\"),
+        '\u{8}' => out.extend_from_slice(br"\b"),
+        '\t' => out.extend_from_slice(br"\t"),
+        '\n' => out.extend_from_slice(br"\n"),
+        '\u{c}' => out.extend_from_slice(br"\f"),
+        '\r' => out.extend_from_slice(br"\r"),
+        ..' ' => out.extend_from_slice(format!("\\u{:04x}", u32::from(character)).as_bytes()),
+        _ => out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
     }
-    out.push(b'"');
 }
 
 /// Writes a number as ECMAScript does (RFC 8785 section 3.2.2.3). `None` if the result is not exactly the value of
@@ -362,7 +376,9 @@ fn write_exact(out: &mut Vec<u8>, text: &str) -> Option<()> {
     let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let start = out.len();
-    out.extend(whole.bytes().chain(fraction.bytes()).skip_while(|digit| *digit == b'0'));
+    // JSON has no leading zeros, except the one before a point.
+    let digits = if whole == "0" { ["", fraction.trim_start_matches('0')] } else { [whole, fraction] };
+    digits.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
     let written = out.len();
     while out.len() > start && out.last() == Some(&b'0') {
         out.pop();
@@ -379,7 +395,8 @@ fn write_exact(out: &mut Vec<u8>, text: &str) -> Option<()> {
     if !(-MAX_EXPONENT..=MAX_EXPONENT).contains(&exponent) {
         return None;
     }
-    out.extend_from_slice(format!("e{exponent}").as_bytes());
+    out.push(b'e');
+    out.extend_from_slice(exponent.format_into(&mut NumBuffer::new()).as_bytes());
     Some(())
 }
 

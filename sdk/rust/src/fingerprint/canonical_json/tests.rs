@@ -2,8 +2,11 @@
 
 use proptest::prelude::*;
 
-use super::{Decimal, Numbers, canonicalize};
+use super::{Decimal, Numbers, canonicalize, compare_names};
 use crate::fingerprint::Members;
+
+/// Names with the characters on both sides of each boundary in UTF-8 and UTF-16.
+const NAME: &str = "[a\u{7f}\u{80}\u{7ff}\u{800}\u{d7ff}\u{e000}\u{e001}\u{ffff}\u{10000}\u{10400}\u{10ffff}]{0,3}";
 
 fn canonical(text: &str) -> Option<String> {
     let canonical = canonicalize(text.as_bytes(), &Members::All, Numbers::Double)?;
@@ -171,6 +174,11 @@ proptest! {
         let text = format!("{digits}e{exponent}");
         let written = canonical(&text).unwrap();
         prop_assert!(Decimal::parse(&written) == Decimal::parse(&text));
+    }
+
+    #[test]
+    fn names_are_ordered_by_utf16(a in NAME, b in NAME) {
+        prop_assert_eq!(compare_names(&a, &b), a.encode_utf16().cmp(b.encode_utf16()));
     }
 
     #[test]
