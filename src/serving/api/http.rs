@@ -3,6 +3,7 @@
 //! An outcome is a 200 whose `outcome` names it; a failure is `application/problem+json`. Deliberately absent: the
 //! status codes that a protected service returns to its own clients. The gateway and the layer produce those.
 
+mod base64_text;
 mod conflicts;
 mod error_pages;
 mod extract;

@@ -8,13 +8,12 @@
 #[cfg(test)]
 mod tests;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use holdfast_client::proto::v1;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use super::base64_text::Decoded;
 use super::schemas::{
     Actor, Base64, CallerHex, CheckpointName, ClientVersion, EndpointName, FingerprintHex, Key, Method, NonceHex,
     Reason, RequestHeader, ResponseHeader, Tenant, Token, Unsigned,
@@ -87,7 +86,7 @@ pub(super) struct FingerprintedRequest {
     /// The body, base64 with padding (RFC 4648 section 4).
     #[schema(value_type = Base64)]
     #[serde(default)]
-    body_base64: String,
+    body_base64: Decoded,
     /// `body_base64` is only the beginning of the body. Such a request never equals one that was sent whole.
     #[serde(default)]
     partial: bool,
@@ -108,7 +107,7 @@ pub(super) struct Envelope {
     /// The body, base64 with padding (RFC 4648 section 4).
     #[schema(value_type = Base64)]
     #[serde(default)]
-    body_base64: String,
+    body_base64: Decoded,
 }
 
 /// Stores the response that retries get.
@@ -202,7 +201,7 @@ pub(super) struct Checkpoint {
     /// Data for the next attempt: up to 8 KiB, base64 with padding.
     #[schema(value_type = Base64)]
     #[serde(default)]
-    data_base64: String,
+    data_base64: Decoded,
 }
 
 /// Claims a key that is lapsed or whose outcome is unknown.
@@ -331,7 +330,7 @@ impl FingerprintedRequest {
             method: self.method,
             path: self.path,
             headers: headers(self.headers, Code::FingerprintInvalid, "request.headers")?,
-            body: base64(&self.body_base64, Code::FingerprintInvalid, "request.body_base64")?,
+            body: base64(self.body_base64, Code::FingerprintInvalid, "request.body_base64")?,
             partial: self.partial,
         })
     }
@@ -342,7 +341,7 @@ impl Envelope {
         Ok(v1::Envelope {
             status: self.status.0,
             headers: headers(self.headers, Code::EnvelopeInvalid, "envelope.headers")?,
-            body: base64(&self.body_base64, Code::EnvelopeInvalid, "envelope.body_base64")?,
+            body: base64(self.body_base64, Code::EnvelopeInvalid, "envelope.body_base64")?,
         })
     }
 }
@@ -386,7 +385,7 @@ impl ExtendRequest {
 impl CheckpointRequest {
     pub(super) fn into_message(self) -> Result<v1::CheckpointRequest, ApiError> {
         let JsonObject(Checkpoint { name, data_base64 }) = self.checkpoint;
-        let data = base64(&data_base64, Code::CheckpointInvalid, "checkpoint.data_base64")?;
+        let data = base64(data_base64, Code::CheckpointInvalid, "checkpoint.data_base64")?;
         Ok(v1::CheckpointRequest {
             tenant: self.tenant,
             key: self.key,
@@ -481,8 +480,8 @@ fn latin1(text: &str) -> Option<Bytes> {
     text.chars().map(|character| u8::try_from(u32::from(character)).ok()).collect()
 }
 
-fn base64(text: &str, code: Code, field: &'static str) -> Result<Bytes, ApiError> {
-    STANDARD.decode(text).map(Bytes::from).map_err(|error| {
+fn base64(Decoded(bytes): Decoded, code: Code, field: &'static str) -> Result<Bytes, ApiError> {
+    bytes.map_err(|error| {
         let detail = format!("{field} is not base64 of the standard alphabet with padding: {error}");
         invalid_input(code, field, detail)
     })

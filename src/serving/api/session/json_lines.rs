@@ -182,7 +182,7 @@ impl LineSplitter {
     /// Moves the complete lines that are not blank to `lines`. Fails at one that is too long, without waiting for its end.
     fn split_into(&mut self, lines: &mut VecDeque<Bytes>) -> Result<(), ApiError> {
         loop {
-            let end = self.buffer.iter().skip(self.searched).position(|byte| *byte == b'\n');
+            let end = self.buffer.get(self.searched..).and_then(|rest| memchr::memchr(b'\n', rest));
             self.searched = end.map_or(self.buffer.len(), |end| self.searched + end);
             if self.searched > limits::MAX_HTTP_BODY_BYTES {
                 return Err(ApiError::BodyTooLarge { most_bytes: limits::MAX_HTTP_BODY_BYTES });

@@ -176,7 +176,9 @@ fn hex_is_pairs_of_digits_in_any_case() {
 
 #[test]
 fn base64_is_standard_with_padding() {
-    let of = |text: &str| base64(text, Code::EnvelopeInvalid, "envelope.body_base64");
+    let of = |text: &str| {
+        base64(serde_json::from_value(text.into()).unwrap(), Code::EnvelopeInvalid, "envelope.body_base64")
+    };
     assert_eq!(of("").expect("no bytes"), Bytes::new());
     assert_eq!(of("+/8=").expect("base64"), Bytes::from_static(&[0xfb, 0xff]));
     for text in ["+/8", "-_8=", "+/9=", "+/8=\n", "+ /8=", "====", "é"] {
