@@ -26,7 +26,7 @@ impl StateMachine {
             self.store.global()
         };
         let GlobalDecision { reply, writes } = decide(&rows, &operation.command, &context)?;
-        let sent: HashMap<_, _> = operation.envelopes.iter().map(|bytes| from_shipped(bytes)).collect();
+        let sent: HashMap<_, _> = operation.envelopes.iter().map(from_shipped).collect();
         // The label first: another key may have the same response, and not be erased.
         let sent =
             |key: &RecordKey, digest: &Digest| sent.get(&shipping_label(key, digest)).or_else(|| sent.get(digest));
@@ -44,7 +44,7 @@ impl StateMachine {
             match write {
                 RowWrite::Envelope(key, digest) => {
                     if let Some(bytes) = sent(&key, &digest) {
-                        self.unwritten.batch.put_envelope(&key, &digest, bytes);
+                        self.unwritten.batch.put_envelope(&key, &digest, bytes.clone());
                     }
                 }
                 RowWrite::Record(key, _) => {

@@ -69,7 +69,7 @@ impl StateMachine {
                     next.envelope_bytes = next.envelope_bytes.saturating_add(new_bytes);
                 } else if !self.store.stored_envelope(key, digest)?.is_some_and(|old| payload::is_erased(&old)) {
                     // A late attempt with the same response does not undo its erasure.
-                    self.unwritten.batch.put_envelope(key, digest, envelope);
+                    self.unwritten.batch.put_envelope(key, digest, envelope.clone());
                 }
             }
             self.unwritten.usage.change(&key.tenant, record, &next, new_bytes);

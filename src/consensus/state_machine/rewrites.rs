@@ -18,7 +18,7 @@ impl StateMachine {
             if let Slot::Envelope(digest) = slot
                 && let Some(old) = self.store.stored_envelope(key, digest)?.filter(|old| Digest::of(old) == *replaces)
             {
-                self.unwritten.batch.put_envelope(key, digest, protected);
+                self.unwritten.batch.put_envelope(key, digest, protected.clone());
                 removed_bytes += old.len() as u64;
                 added_bytes += protected.len() as u64;
             }

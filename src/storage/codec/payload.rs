@@ -90,10 +90,10 @@ pub fn to_shipped(key: &RecordKey, digest: &Digest, stored: Bytes) -> Bytes {
 
 /// The label of a protected envelope that was sent, or the digest of a plain one, with the bytes to store.
 #[must_use]
-pub(crate) fn from_shipped(shipped: &[u8]) -> (Digest, &[u8]) {
+pub(crate) fn from_shipped(shipped: &Bytes) -> (Digest, Bytes) {
     match shipped.split_last_chunk().filter(|_| is_protected(shipped)) {
-        Some((stored, label)) => (Digest(*label), stored),
-        None => (Digest::of(shipped), shipped),
+        Some((stored, label)) => (Digest(*label), shipped.slice_ref(stored)),
+        None => (Digest::of(shipped), shipped.clone()),
     }
 }
 

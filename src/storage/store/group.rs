@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use rocksdb::BoundColumnFamily;
 
 use super::column_families::CurrentFamily;
@@ -167,14 +168,14 @@ impl GroupBatch {
     }
 
     /// Writes an envelope under its digest.
-    pub fn put_envelope(&mut self, key: &RecordKey, digest: &Digest, bytes: impl AsRef<[u8]>) {
+    pub fn put_envelope(&mut self, key: &RecordKey, digest: &Digest, bytes: impl Into<Bytes>) {
         self.needs_scrub = true;
-        self.records.put_envelope(key, digest, bytes.as_ref(), false);
+        self.records.put_envelope(key, digest, bytes.into(), false);
     }
 
     /// Writes an envelope that is not stored yet, and so leaves nothing to scrub.
-    pub(crate) fn put_new_envelope(&mut self, key: &RecordKey, digest: &Digest, envelope: &[u8]) {
-        self.records.put_envelope(key, digest, envelope, true);
+    pub(crate) fn put_new_envelope(&mut self, key: &RecordKey, digest: &Digest, envelope: &Bytes) {
+        self.records.put_envelope(key, digest, envelope.clone(), true);
     }
 
     /// Removes a record, its envelopes and its index rows.

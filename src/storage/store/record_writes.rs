@@ -29,7 +29,7 @@ use crate::storage::codec::keys::{self, RecordRow, by_expiry};
 /// The changes of a batch to records and envelopes.
 #[derive(Default)]
 pub(super) struct RecordChanges {
-    /// All values, concatenated.
+    /// The encoded records, concatenated.
     pub(super) bytes: Vec<u8>,
     keys: HashMap<RecordKey, KeyChanges, KeyedHasher>,
 }
@@ -56,7 +56,8 @@ struct KeyChanges {
 
 struct NewEnvelope {
     digest: Digest,
-    bytes: Range<usize>,
+    /// Shared with the log entry: it may have a megabyte.
+    bytes: Bytes,
     /// It is known not to be stored yet.
     is_new: bool,
 }
@@ -80,8 +81,7 @@ impl RecordChanges {
         changes.removed.get_or_insert_default().extend(envelopes);
     }
 
-    pub(super) fn put_envelope(&mut self, key: &RecordKey, digest: &Digest, envelope: &[u8], is_new: bool) {
-        let bytes = self.append(|bytes| bytes.extend_from_slice(envelope));
+    pub(super) fn put_envelope(&mut self, key: &RecordKey, digest: &Digest, bytes: Bytes, is_new: bool) {
         let envelopes = &mut self.keys.entry(key.clone()).or_default().envelopes;
         envelopes.retain(|written| written.digest != *digest);
         envelopes.push(NewEnvelope { digest: *digest, bytes, is_new });
@@ -155,11 +155,10 @@ impl<'a> RecordWriter<'a> {
         if stored.is_some() && expires_at != stored_at {
             self.store.note_departure(key, record.is_none());
         }
-        let written: Vec<_> =
-            changes.envelopes.iter().map(|new| (new.digest, self.value(&new.bytes), new.is_new)).collect();
+        let written = changes.envelopes.iter().map(|new| (new.digest, &new.bytes[..], new.is_new));
         let mut to_attach = None;
         for (digest, envelope, is_new) in
-            written.into_iter().chain(carried.iter().map(|(digest, bytes)| (*digest, &bytes[..], true)))
+            written.chain(carried.iter().map(|(digest, bytes)| (*digest, &bytes[..], true)))
         {
             let is_answer = expires_at.is_some() && answer == Some(digest);
             if is_answer && (is_new || !self.store.has_row(&keys::envelope(key, &digest))?) {

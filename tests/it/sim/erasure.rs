@@ -279,7 +279,7 @@ fn displace(world: &World, marked: &Marked) -> anyhow::Result<()> {
         merged.not_kept.insert((grant, Some(digest)));
         let mut batch = GroupBatch::default();
         batch.put_global(&store.global(), &RowWrite::Record(key.clone(), Some(Box::new(merged))))?;
-        batch.put_envelope(&key, &digest, &bytes);
+        batch.put_envelope(&key, &digest, bytes.clone());
         store.write(batch)?;
     }
     Ok(())

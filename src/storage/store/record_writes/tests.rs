@@ -41,7 +41,7 @@ impl Expected {
             0 => changes.remove(key, expiry, std::mem::take(self).envelopes.into_keys()),
             1..4 => {
                 let is_new = self.envelopes.insert(digest, value.clone()).is_none();
-                changes.put_envelope(key, &digest, &value, is_new && random.random());
+                changes.put_envelope(key, &digest, value.clone(), is_new && random.random());
             }
             _ => {
                 let expires_at = random.random_bool(0.8).then(|| second(random.random_range(0..3)));
