@@ -3,11 +3,13 @@ package holdfast.internal;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.nio.ByteBuffer;
+import java.nio.CharBuffer;
 import java.nio.charset.CharacterCodingException;
 import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
 import java.security.SecureRandom;
 import java.util.HexFormat;
+import java.util.List;
 
 /** Digests, random bytes and strict UTF-8. */
 public final class Bytes {
@@ -37,10 +39,18 @@ public final class Bytes {
         return bytes;
     }
 
+    /** Copies each byte once. A {@link java.io.ByteArrayOutputStream} copies a large part again whenever it grows. */
+    public static byte[] join(List<byte[]> parts) {
+        var whole =
+                ByteBuffer.allocate(parts.stream().mapToInt(part -> part.length).sum());
+        parts.forEach(whole::put);
+        return whole.array();
+    }
+
     /** Throws {@link IllegalArgumentException} for malformed input: replacements would make different texts equal. */
-    public static String strictUtf8(byte[] bytes) {
+    public static CharBuffer strictUtf8(byte[] bytes) {
         try {
-            return UTF_8.newDecoder().decode(ByteBuffer.wrap(bytes)).toString();
+            return UTF_8.newDecoder().decode(ByteBuffer.wrap(bytes));
         } catch (CharacterCodingException e) {
             throw new IllegalArgumentException("the text is not UTF-8", e);
         }

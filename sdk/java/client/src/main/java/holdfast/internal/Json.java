@@ -4,10 +4,11 @@ import com.fasterxml.jackson.core.JsonFactory;
 import com.fasterxml.jackson.core.JsonGenerator;
 import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonToken;
+import com.fasterxml.jackson.core.util.ByteArrayBuilder;
 import holdfast.Header;
-import java.io.ByteArrayOutputStream;
 import java.io.EOFException;
 import java.io.IOException;
+import java.nio.CharBuffer;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
@@ -33,8 +34,10 @@ public record Json(Object value) {
 
     /** Parses UTF-8. Jackson limits the depth and the length of numbers. */
     public static Json parse(byte[] bytes) {
-        String text = Bytes.strictUtf8(bytes);
-        try (JsonParser parser = FACTORY.createParser(text.startsWith("\uFEFF") ? text.substring(1) : text)) {
+        // Jackson would read a long String in small pieces, and copy each character of a body once more.
+        CharBuffer text = Bytes.strictUtf8(bytes);
+        int start = text.hasRemaining() && text.get(0) == '\uFEFF' ? 1 : 0;
+        try (JsonParser parser = FACTORY.createParser(text.array(), start, text.length() - start)) {
             Object value = read(parser, parser.nextToken());
             if (parser.nextToken() != null) {
                 throw new IllegalArgumentException("text follows the JSON value");
@@ -58,7 +61,7 @@ public record Json(Object value) {
 
     /** Writes bytes as base64, durations as milliseconds, and headers as pairs. */
     public static byte[] write(Object value) {
-        var bytes = new ByteArrayOutputStream(1024);
+        var bytes = new ByteArrayBuilder();
         try (JsonGenerator out = FACTORY.createGenerator(bytes)) {
             write(out, value);
         } catch (IOException e) {
@@ -166,6 +169,11 @@ public record Json(Object value) {
                     write(out, item);
                 }
                 out.writeEndArray();
+            }
+            case byte[] bytes -> {
+                // The JDK's encoder uses vector instructions. Jackson's takes a third of the time of a large order.
+                byte[] text = Base64.getEncoder().encode(bytes);
+                out.writeRawUTF8String(text, 0, text.length);
             }
             case Header header -> write(out, List.of(header.name(), header.value()));
             case Duration duration -> out.writeNumber(duration.toMillis());

@@ -1,13 +1,18 @@
 package holdfast.internal;
 
-import java.io.ByteArrayOutputStream;
 import java.net.ProtocolException;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
 import java.util.function.Consumer;
 
 /** Splits the bytes of a session into lines, however they arrive. */
 final class Lines {
     private final int maxBytes;
-    private ByteArrayOutputStream line = new ByteArrayOutputStream(0);
+    /** The line that has not ended yet. */
+    private final List<byte[]> parts = new ArrayList<>();
+
+    private int lineBytes;
 
     Lines(int maxBytes) {
         this.maxBytes = maxBytes;
@@ -19,14 +24,16 @@ final class Lines {
             while (end < length && bytes[end] != '\n') {
                 end++;
             }
-            if (end - start > maxBytes - line.size()) {
+            if (end - start > maxBytes - lineBytes) {
                 throw new ProtocolException("a line of the session is too long");
             }
-            line.write(bytes, start, end - start);
+            parts.add(Arrays.copyOfRange(bytes, start, end));
+            lineBytes += end - start;
             if (end < length) {
-                receiver.accept(line.toByteArray());
-                // A buffer that is used again would keep the size of the longest line.
-                line = new ByteArrayOutputStream(0);
+                byte[] line = Bytes.join(parts);
+                parts.clear();
+                lineBytes = 0;
+                receiver.accept(line);
             }
         }
     }

@@ -3,13 +3,15 @@ package holdfast.internal;
 import static java.nio.charset.StandardCharsets.US_ASCII;
 
 import holdfast.StoreException;
-import java.io.ByteArrayOutputStream;
 import java.io.EOFException;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
@@ -29,6 +31,7 @@ final class Session {
     /** A call is indefinite once it is part of a write, so a write that blocks should have few. */
     private static final int BUFFER_BYTES = 64 << 10;
 
+    private static final byte[] LINE_END = {'}', '\n'};
     private static final Duration READ_PAUSE = Duration.ofMillis(10);
     private static final int MAX_READ_PAUSES = 20;
 
@@ -305,9 +308,9 @@ final class Session {
 
     private void write() {
         try {
-            for (ByteArrayOutputStream batch; (batch = takeBatch()) != null; ) {
-                if (batch.size() > 0) {
-                    batch.writeTo(connection.out);
+            for (List<byte[]> batch; (batch = takeBatch()) != null; ) {
+                if (!batch.isEmpty()) {
+                    connection.out.write(Bytes.join(batch));
                     continue;
                 }
                 Duration left = idleEnd(Deadline.now()).remaining();
@@ -323,10 +326,11 @@ final class Session {
         }
     }
 
-    /** Returns the lines of the calls that are ready, or null once the session is retired. */
-    private synchronized ByteArrayOutputStream takeBatch() {
-        var batch = new ByteArrayOutputStream(0);
-        for (var ready = unwritten.iterator(); ready.hasNext() && batch.size() < BUFFER_BYTES; ) {
+    /** Returns the lines of the calls that are ready, in parts, or null once the session is retired. */
+    private synchronized List<byte[]> takeBatch() {
+        List<byte[]> batch = new ArrayList<>();
+        int bytes = 0;
+        for (var ready = unwritten.iterator(); ready.hasNext() && bytes < BUFFER_BYTES; ) {
             Exchange exchange = ready.next();
             ready.remove();
             if (exchange.place.callEnd.hasPassed()) {
@@ -340,10 +344,8 @@ final class Session {
             long timeoutMs = exchange.end().remaining().toMillis() + 1;
             String method = exchange.place.call.method();
             String head = "{\"id\":" + lastId + ",\"method\":\"" + method + "\",\"timeout_ms\":" + timeoutMs;
-            batch.writeBytes((head + ",\"body\":").getBytes(US_ASCII));
-            batch.writeBytes(exchange.body);
-            batch.write('}');
-            batch.write('\n');
+            Collections.addAll(batch, (head + ",\"body\":").getBytes(US_ASCII), exchange.body, LINE_END);
+            bytes += head.length() + exchange.body.length;
         }
         return isRetired ? null : batch;
     }

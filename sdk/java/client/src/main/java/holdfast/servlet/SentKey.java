@@ -32,7 +32,9 @@ record SentKey(String key, String line) {
     /** Returns null for an empty id. One character of the id is one byte. */
     static SentKey ofDelivery(String name, String id) throws Refusal {
         try {
-            return id.isEmpty() ? null : ofParts(name, Bytes.strictUtf8(id.getBytes(ISO_8859_1)));
+            return id.isEmpty()
+                    ? null
+                    : ofParts(name, Bytes.strictUtf8(id.getBytes(ISO_8859_1)).toString());
         } catch (IllegalArgumentException e) {
             throw Refusal.keyInvalid("the id of the delivery is not UTF-8");
         }
