@@ -6,7 +6,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"slices"
 	"sync"
 	"time"
 
@@ -41,7 +40,7 @@ func (b *requestBody) buffer(x *exchange, w http.ResponseWriter, r *http.Request
 	limited := &io.LimitedReader{R: r.Body, N: int64(x.MaxRequestBytes) + 1}
 	for err == nil && limited.N > 0 && refusal == nil && !b.hasEnded() {
 		var n int
-		b.bytes = slices.Grow(b.bytes, bytes.MinRead)
+		b.bytes = withRoom(b.bytes, r.ContentLength)
 		n, err = limited.Read(b.bytes[len(b.bytes):cap(b.bytes)])
 		if b.bytes = b.bytes[:len(b.bytes)+n]; !x.m.requests.Take(&b.share, n) {
 			refusal = overloaded
@@ -58,6 +57,20 @@ func (b *requestBody) buffer(x *exchange, w http.ResponseWriter, r *http.Request
 	if r.Body != http.NoBody {
 		r.Body = &resumedBody{r.Body, b.bytes, err}
 	}
+}
+
+// withRoom makes room for a further read. Append grows a large slice by a quarter, which would allocate five times the
+// body. The announced length alone gets no memory, because a caller can announce what it never sends.
+func withRoom(read []byte, announced int64) []byte {
+	if len(read) < cap(read) {
+		return read
+	}
+	room := max(int64(len(read)), bytes.MinRead)
+	// The last byte of room is for the read that finds the end.
+	if rest := announced - int64(len(read)); rest > 0 && rest <= 3*room {
+		room = rest + 1
+	}
+	return append(make([]byte, 0, int64(len(read))+room), read...)
 }
 
 // end has an effect only the first time.
