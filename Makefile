@@ -54,11 +54,10 @@ deb: ## Builds the Debian package.
 	$(CARGO) build --release --locked --bin holdfast
 	scripts/deb '$(BUILDS)/release/holdfast' $(ARGS)
 
-# Link-time optimisation is not in the profile, where it would add minutes to every test program and example.
+# Link-time optimisation is not in cargo's profile, where it would add minutes to every test program and example.
 dist: ## Builds all files of a release, with checksums. ARGS is their folder.
 	@scripts/setup build image deb dist
-	CARGO_PROFILE_RELEASE_LTO=fat $(CARGO) build --release --locked --bin holdfast
-	scripts/dist '$(BUILDS)/release/holdfast' $(ARGS)
+	program=$$(scripts/optimise) && scripts/dist "$$program" $(ARGS)
 
 manifests: ## Renders deploy/kubernetes from the chart.
 	deploy/kubernetes/render
