@@ -113,6 +113,16 @@ impl GatewayFixture {
         self.gate.restart().await
     }
 
+    /// After a broken connection, a retry is told at once that the outcome is unknown. The key can be resolved only when
+    /// its lease has ended.
+    async fn wait_until_held(&self, key: &str) -> anyhow::Result<()> {
+        until(&format!("{key} is held"), PATIENCE, async || {
+            let record = http::get(self.node.address(), &format!("/v1/keys/shop/{key}")).await?.json()?;
+            Ok(record.get("state").is_some_and(|state| state == "outcome_unknown").then_some(()))
+        })
+        .await
+    }
+
     /// Resolves a key as an operator.
     fn resolve(&self, key: &str, verdict: &[&str]) -> anyhow::Result<()> {
         let resolved = Command::new(crate::binary())
@@ -277,7 +287,7 @@ async fn an_upstream_that_dies_after_its_effect_is_not_called_again() -> anyhow:
     ensure!(answer.header("stripe-should-retry") == Some("true"), "{answer:?}");
     stage.upstream.listen().await?;
     ensure!(end(gateway, "/v1/charges", "cut-off").await? == FinalResult::Unknown);
-    stage.check_effects("cut-off", 1)?;
+    resolved(&stage, "cut-off").await?;
 
     // An upstream that cannot be reached has executed nothing, so the retry runs.
     stage.upstream.die().await;
@@ -463,6 +473,7 @@ async fn check_all(
 /// before, it may now close the connection: then it has executed the request, and the second round resolves that.
 async fn resolved(stage: &GatewayFixture, key: &str) -> anyhow::Result<()> {
     for _ in 0..2 {
+        stage.wait_until_held(key).await?;
         match stage.upstream.effects(key).first() {
             None => stage.resolve(key, &["--not-executed"])?,
             Some(effect) => {
