@@ -11,8 +11,9 @@ use serde_json::Value;
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::rules::policy::contract::Contract;
 use crate::rules::policy::document::CompletePolicy;
+use crate::rules::policy::path_tree::PathTree;
 use crate::rules::policy::pattern::{Pattern, Target};
-use crate::rules::policy::set::{Policy, PolicySet};
+use crate::rules::policy::set::{Policy, PolicySet, Rule};
 
 /// A difference for some endpoints that move from one policy to another, or whose policy changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,8 +56,11 @@ pub fn diff_within(old: &PolicySet, new: &PolicySet, most: usize) -> Option<Vec<
     // `None`, which sorts first, stands for all tenants that no policy names.
     let tenants: BTreeSet<Option<&TenantId>> =
         rules().map(|rule| rule.target.tenant.as_ref()).chain(std::iter::once(None)).collect();
-    for rule in &old_rules {
-        patterns.extend(new_rules.iter().flat_map(|other| rule.target.pattern.overlap(&other.target.pattern)));
+    let new_patterns = Vec::from_iter(patterns_of(&new_rules));
+    let tree = PathTree::build(new_patterns.iter().copied());
+    for pattern in patterns_of(&old_rules) {
+        let others = tree.candidates(pattern).into_iter().filter_map(|place| new_patterns.get(place));
+        patterns.extend(others.flat_map(|other| pattern.overlap(other)));
         if patterns.len().saturating_mul(tenants.len()) > most {
             return None;
         }
@@ -84,6 +88,11 @@ pub fn diff_within(old: &PolicySet, new: &PolicySet, most: usize) -> Option<Vec<
     }
     changes.sort_by(|a, b| (&a.from, &a.to).cmp(&(&b.from, &b.to)));
     Some(changes)
+}
+
+/// Each pattern once, whichever tenants have it.
+fn patterns_of<'a>(rules: &[Rule<'a>]) -> BTreeSet<&'a Pattern> {
+    rules.iter().map(|rule| &rule.target.pattern).collect()
 }
 
 fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {

@@ -133,6 +133,12 @@ impl Pattern {
         [compared.get(..before(compared)).unwrap_or_default(), written.get(..before(written)).unwrap_or_default()]
     }
 
+    /// The normalised segments before the one with a `*`; `None` for each that has a parameter.
+    pub(super) fn leading_segments(&self) -> impl Iterator<Item = Option<&str>> {
+        let segments = self.normalized.split('/').take_while(|segment| !segment.contains('*'));
+        segments.map(|segment| (!segment.contains(SEGMENT)).then_some(segment))
+    }
+
     /// Whether the endpoint matches.
     #[must_use]
     pub fn matches(&self, endpoint: &EndpointName) -> bool {

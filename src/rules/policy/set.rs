@@ -12,6 +12,7 @@ use crate::base::ids::{EndpointName, PolicyName, TenantId, with_suggestion};
 use crate::base::limits;
 use crate::rules::policy::Severity;
 use crate::rules::policy::document::{CompletePolicy, Document, PolicyFile};
+use crate::rules::policy::path_tree::PathTree;
 use crate::rules::policy::pattern::{Pattern, Target};
 use crate::rules::policy::target_index::TargetIndex;
 
@@ -247,13 +248,14 @@ impl PolicySet {
     #[must_use]
     pub(crate) fn ties<'a>(rules: &'a [Rule<'a>]) -> Vec<(&'a Rule<'a>, &'a Rule<'a>, EndpointName)> {
         let mut ties = Vec::new();
-        for (at, rule) in rules.iter().enumerate() {
-            // Targets of the same rank are adjacent, and among them those of one tenant.
-            let is_equal = |other: &&Rule<'_>| {
-                other.target.tenant == rule.target.tenant && other.target.rank() == rule.target.rank()
-            };
-            for other in rules.iter().skip(at + 1).take_while(is_equal) {
-                ties.extend(rule.target.ambiguous_with(other.target).map(|endpoint| (rule, other, endpoint)));
+        // Targets of the same rank are adjacent, and among them those of one tenant.
+        for equals in rules.chunk_by(|a, b| a.target.tenant == b.target.tenant && a.target.rank() == b.target.rank()) {
+            let tree = PathTree::build(equals.iter().map(|rule| &rule.target.pattern));
+            for (at, rule) in equals.iter().enumerate() {
+                let later = tree.candidates(&rule.target.pattern).into_iter().filter(|place| *place > at);
+                for other in later.filter_map(|place| equals.get(place)) {
+                    ties.extend(rule.target.ambiguous_with(other.target).map(|endpoint| (rule, other, endpoint)));
+                }
             }
         }
         ties

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::rules::policy::path_tree::PathTree;
 
 fn pattern(text: &str) -> Pattern {
     Pattern::parse(text).expect("a valid pattern")
@@ -145,6 +146,32 @@ proptest! {
         let endpoint = EndpointName::parse(&endpoint).expect("a valid endpoint");
         let is_of_both = !one.is_name() && !two.is_name() && one.matches(&endpoint) && two.matches(&endpoint);
         prop_assert!(!is_of_both || !met.is_empty(), "{one} and {two} meet in {endpoint}");
+    }
+}
+
+proptest! {
+    #![proptest_config(seeded())]
+
+    #[test]
+    fn the_tree_finds_every_pattern_that_overlaps(texts in prop::collection::vec((paths(), "/?"), 1..6)) {
+        let patterns = Vec::from_iter(texts.iter().map(|(path, end)| pattern(&format!("{path}{end}"))));
+        let tree = PathTree::build(patterns.iter());
+        for one in &patterns {
+            let found = tree.candidates(one);
+            prop_assert!(found.is_sorted_by(|a, b| a < b));
+            for (place, two) in patterns.iter().enumerate() {
+                prop_assert!(found.contains(&place) || (one != two && one.overlap(two).is_empty()), "{one} {two}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_tree_keeps_the_routes_of_a_large_api_apart() {
+    for route in ["POST /v1/things-N", "POST /v1/things-N/*", "POST /v1/{account}/things-N/{id}"] {
+        let patterns = Vec::from_iter((0..1_000).map(|number| pattern(&route.replace('N', &number.to_string()))));
+        let tree = PathTree::build(patterns.iter());
+        assert!(patterns.iter().enumerate().all(|(place, own)| tree.candidates(own) == [place]), "{route}");
     }
 }
 
