@@ -7,6 +7,8 @@ use base64::engine::general_purpose::PAD;
 use base64::{DecodeError, Engine as _};
 use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
+use serde::ser::{self, Serialize, Serializer};
+use serde_json::value::RawValue;
 
 cfg_select! {
     any(target_arch = "x86_64", target_arch = "aarch64") => {
@@ -22,8 +24,19 @@ cfg_select! {
 #[derive(Debug)]
 pub(super) struct Decoded(pub(super) Result<Bytes, DecodeError>);
 
-pub(super) fn encode(bytes: &[u8]) -> String {
-    ENGINE.encode(bytes)
+/// Bytes of a response.
+#[derive(Debug)]
+pub(super) struct Encoded(pub(super) Bytes);
+
+impl Serialize for Encoded {
+    /// Base64 needs no escapes. serde_json looks for them byte by byte in a string, but checks a raw value much faster.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut json = String::with_capacity(self.0.len().div_ceil(3) * 4 + 2);
+        json.push('"');
+        ENGINE.encode_string(&self.0, &mut json);
+        json.push('"');
+        serde_json::from_str::<&RawValue>(&json).map_err(ser::Error::custom)?.serialize(serializer)
+    }
 }
 
 impl Default for Decoded {
@@ -66,7 +79,8 @@ mod tests {
             bytes in prop::collection::vec(any::<u8>(), 0..400),
             damage: Option<(prop::sample::Index, char)>,
         ) {
-            let mut text = encode(&bytes);
+            let written = serde_json::to_string(&Encoded(bytes.clone().into())).unwrap();
+            let mut text: String = serde_json::from_str(&written).unwrap();
             prop_assert_eq!(&text, &STANDARD.encode(&bytes));
             if let Some((place, character)) = damage.filter(|_| !text.is_empty()) {
                 let at = place.index(text.len());

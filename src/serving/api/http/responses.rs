@@ -7,6 +7,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::serving::api::health::HealthAnswer;
+use crate::serving::api::http::base64_text::Encoded;
 
 /// The outcome of Reserve.
 #[derive(Debug, Serialize, ToSchema)]
@@ -141,7 +142,8 @@ pub(super) struct Envelope {
     /// `[name, value]` pairs in the order they were sent. One character of a value is one byte (ISO 8859-1).
     headers: Vec<(String, String)>,
     /// The body, base64 with padding.
-    body_base64: String,
+    #[schema(value_type = String)]
+    body_base64: Encoded,
 }
 
 /// Strictly increasing per key, by epoch, then sequence.
@@ -159,7 +161,8 @@ pub(super) struct Checkpoint {
     /// The name of the completed step.
     name: String,
     /// Data for the next attempt, base64 with padding.
-    data_base64: String,
+    #[schema(value_type = String)]
+    data_base64: Encoded,
 }
 
 /// The state of a key.

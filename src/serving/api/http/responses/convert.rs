@@ -14,7 +14,7 @@ use crate::region::Topology;
 use crate::region::admin::status;
 use crate::region::calls::KeyLocation;
 use crate::serving::api::encode::group_state;
-use crate::serving::api::http::base64_text;
+use crate::serving::api::http::base64_text::Encoded;
 
 impl ReserveAnswer {
     pub(in crate::serving::api::http) fn from_outcome(outcome: v1::reserve_response::Outcome) -> Option<Self> {
@@ -182,7 +182,7 @@ fn granted(grant: v1::Granted) -> Option<Granted> {
 pub(in crate::serving::api::http) fn envelope(envelope: v1::Envelope) -> Option<Envelope> {
     let headers = envelope.headers.into_iter().map(|header| (header.name, latin1(&header.value))).collect();
     let status = u16::try_from(envelope.status).ok()?;
-    Some(Envelope { status, headers, body_base64: base64_text::encode(&envelope.body) })
+    Some(Envelope { status, headers, body_base64: Encoded(envelope.body) })
 }
 
 pub(in crate::serving::api::http) fn fencing(token: v1::FencingToken) -> FencingToken {
@@ -199,7 +199,7 @@ pub(in crate::serving::api::http) fn nonempty(text: String) -> Option<String> {
 }
 
 fn checkpoint(checkpoint: v1::CheckpointData) -> Checkpoint {
-    Checkpoint { name: checkpoint.name, data_base64: base64_text::encode(&checkpoint.data) }
+    Checkpoint { name: checkpoint.name, data_base64: Encoded(checkpoint.data) }
 }
 
 pub(in crate::serving::api::http) fn key_state(state: v1::KeyState) -> Option<KeyState> {
