@@ -117,6 +117,16 @@ def test_a_later_backup_sends_what_is_new_and_restores_by_itself(site: Site) -> 
     assert all(shop.reserve(key)["envelope"]["body_base64"] == body for key, body in bodies.items())
 
 
+@pytest.mark.parametrize("is_bucket", [True, False], ids=["bucket", "folder"])
+def test_a_backup_is_reported_in_json(site: Site, is_bucket: bool) -> None:
+    place = site.url if is_bucket else site.folder / "local"
+    command = ["ctl", "--address", site.node.address, "backup", "--to", place, "--keep=1", "--output=json"]
+    first, second = (json.loads(site.run(*command).stdout) for _ in range(2))
+    assert (first["removed_backups"], second["removed_backups"]) == (0, 1)
+    assert second["bytes"] >= second["sent_bytes"] > 0
+    site.run("restore", "--check", second["backup"])
+
+
 @pytest.mark.parametrize("request_texts", [UPLOAD, PRUNING], ids=["upload", "pruning"])
 def test_a_killed_backup_harms_no_other(site: Site, request_texts: tuple[bytes, ...]) -> None:
     site.order("first")

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use holdfast_client::proto::v1;
+use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
 use tonic::{Code, Response, Streaming};
@@ -19,7 +20,8 @@ use crate::base::{clock, limits};
 use crate::cli::client::{CommonArgs, NodeConnection};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::location::{BucketUrl, Location};
-use crate::cli::{output, parse};
+use crate::cli::output::{self, Output};
+use crate::cli::parse;
 use crate::storage::backup::bucket::{BackupRun, Bucket, BucketError, StoredBackup, StreamReader};
 use crate::storage::backup::{self, BackupFolder};
 
@@ -67,7 +69,7 @@ pub(super) fn run(common: &CommonArgs, backup: &Backup) -> Result<Exit, CommandE
         let Some(to) = &backup.to else {
             return to_stdout(&node, node.response(node.admin().backup(request).await)?).await;
         };
-        let mut result = to_location(&node, request, to, backup.keep.get()).await;
+        let mut result = to_location(&node, request, to, backup.keep.get(), common.output).await;
         // A job lists its nodes in a fixed order, because only the same node has the tables of the last backup. A first
         // node that accepts connections, but is cut off or breaks every transfer off, must not prevent every backup.
         let mut any_broke_off = false;
@@ -80,7 +82,7 @@ pub(super) fn run(common: &CommonArgs, backup: &Backup) -> Result<Exit, CommandE
             }
             output::emit_stderr(&format!("holdfast: warning: {error:#}: trying {next}"));
             result = match NodeConnection::open(next, &common.credentials.load()?, CHANGE_TIMEOUT).await {
-                Ok(other) => to_location(&other, request, to, backup.keep.get()).await,
+                Ok(other) => to_location(&other, request, to, backup.keep.get(), common.output).await,
                 Err(error) => Err(error),
             };
         }
@@ -98,13 +100,14 @@ async fn to_location(
     request: v1::BackupRequest,
     to: &Location,
     keep: usize,
+    format: Output,
 ) -> Result<Exit, CommandError> {
     // Before anything else can fail. The backup itself reports an error of the node.
     let _ = node.admin().announce_backup(v1::AnnounceBackupRequest {}).await;
     match to {
-        Location::Remote(url) => to_bucket(node, request, url, keep).await,
+        Location::Remote(url) => to_bucket(node, request, url, keep, format).await,
         Location::Local(folder) => {
-            to_folder(node, node.response(node.admin().backup(request).await)?, folder, keep).await
+            to_folder(node, node.response(node.admin().backup(request).await)?, folder, keep, format).await
         }
     }
 }
@@ -114,6 +117,7 @@ async fn to_bucket(
     request: v1::BackupRequest,
     url: &BucketUrl,
     keep: usize,
+    format: Output,
 ) -> Result<Exit, CommandError> {
     let bucket = url.open()?;
     if url.object.is_some() {
@@ -127,7 +131,7 @@ async fn to_bucket(
         let loss = unrelated.as_ref().ok().and_then(|found| found.unaccepted_loss);
         runtime.block_on(confirm(&node, stored.manifest.created_unix_ms, loss));
         let unrelated = unrelated.context("the backup is complete, but older ones were not removed")?;
-        prune(run, &stored, keep)?;
+        prune(run, &stored, keep, format)?;
         report_unrelated(&unrelated.backups, loss)
     });
     backup.await.context("the backup has failed")?
@@ -185,15 +189,19 @@ fn prune(
     run: BackupRun,
     StoredBackup { url, manifest, sent_bytes }: &StoredBackup,
     keep: usize,
+    format: Output,
 ) -> Result<Exit, CommandError> {
-    let size = output::bytes(manifest.files.iter().map(|file| file.bytes).sum());
-    output::emit(&format!(
-        "{url} is complete, with {size}, of which {} were sent and verified\n",
-        output::bytes(*sent_bytes)
-    ))?;
+    let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
+    if format == Output::Text {
+        let (size, sent) = (output::bytes(bytes), output::bytes(*sent_bytes));
+        output::emit(&format!("{url} is complete, with {size}, of which {sent} were sent and verified\n"))?;
+    }
     let pruned = run.prune(&manifest.cluster_id, keep, limits::BUCKET_RUN_IDLE_MS);
     let pruned = pruned.context("the backup is complete, but older ones were not removed")?;
-    output::emit(&format!("older backups removed: {}\n", pruned.backups))?;
+    format.print(
+        &format!("older backups removed: {}\n", pruned.backups),
+        &json!({ "backup": url, "bytes": bytes, "sent_bytes": sent_bytes, "removed_backups": pruned.backups }),
+    )?;
     if let Some(mark) = pruned.deferred_by {
         output::emit_stderr(&format!(
             "holdfast: warning: old data stays until a later backup, because another one runs or was just killed: {mark}"
@@ -220,6 +228,7 @@ async fn to_folder(
     chunks: Streaming<v1::BackupChunk>,
     path: &Path,
     keep: usize,
+    format: Output,
 ) -> Result<Exit, CommandError> {
     let name = path.display().to_string();
     let cannot_write = || format!("cannot write to {name}");
@@ -230,11 +239,11 @@ async fn to_folder(
     let checked = tokio::task::spawn_blocking(move || backup::check(written)).await.context("cannot verify")?;
     let created_unix_ms = checked.context("the new backup is damaged, and was removed")?.created_unix_ms;
     let (file, removed) = folder.finish(created_unix_ms, keep).with_context(cannot_write)?;
-    let size = output::bytes(bytes);
-    output::emit(&format!(
-        "{} is complete and verified, with {size}; older backups removed: {removed}\n",
-        file.display()
-    ))?;
+    let (shown, size) = (file.display().to_string(), output::bytes(bytes));
+    format.print(
+        &format!("{shown} is complete and verified, with {size}; older backups removed: {removed}\n"),
+        &json!({ "backup": shown, "bytes": bytes, "sent_bytes": bytes, "removed_backups": removed }),
+    )?;
     let unrelated = backup::unrelated_to(&file).with_context(|| format!("cannot read {name}"))?;
     confirm(node, created_unix_ms, unrelated.unaccepted_loss).await;
     let names = Vec::from_iter(unrelated.backups.iter().map(|file| file.display().to_string()));
