@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
 import { ClusterView, type Member } from "../src/client/cluster-view.js";
+import { envelopeMessage, requestMessage, toJson } from "../src/client/wire.js";
 import { parseHttpDate } from "../src/http/admission.js";
 import { checkRuleOptions } from "../src/http/rules.js";
 import { FencingToken, KeyError } from "../src/index.js";
@@ -168,6 +169,20 @@ test("the largest journal fits a checkpoint, and a damaged one is read or refuse
       assert.ok(journal.steps.every(({ name }) => typeof name === "string") && (journal.undone ?? 0) <= 2);
     } catch (error) {
       assert.ok(error instanceof SyntaxError, `${damaged}: ${error}`);
+    }
+  }
+});
+
+test("a call is plain JSON, whatever the length of its body", (t) => {
+  const random = seededRandom((line) => t.diagnostic(line));
+  for (let round = 0; round < 100; round++) {
+    const body = Uint8Array.from({ length: random(12_000) }, () => random(256));
+    const name = ['"body_base64":""', "body_base64", "\\"][random(3)] as string;
+    const request = requestMessage({ method: "POST", path: name, body, partial: true });
+    const envelope = envelopeMessage({ status: 201, headers: [["a", name]], body });
+    for (const part of [{ request }, { envelope }, {}]) {
+      const call = { key: name, ...part, seen: 7 };
+      assert.equal(toJson(call), JSON.stringify(call));
     }
   }
 });

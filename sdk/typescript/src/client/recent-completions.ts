@@ -45,11 +45,11 @@ export class RecentCompletions {
     this.#caller = caller;
   }
 
-  keep(message: object, { home, partition, epoch }: HomeEpoch, expiresAt: Date): void {
+  keep(message: wire.Message, { home, partition, epoch }: HomeEpoch, expiresAt: Date): void {
     if (this.#caller.settings.elsewhere.length === 0) return;
     // The key of an expired record may have been used again.
     const until = now() + Math.min(MAX_AGE_MS, expiresAt.getTime() - Date.now());
-    const body = JSON.stringify(message);
+    const body = wire.toJson(message);
     this.#queue.push({ body, place: `${home}/${partition}`, epoch, confirmedAt: now(), until, isSettled: false });
     this.#bytes += body.length;
     while (this.#queue.length > MAX_COMPLETIONS || this.#bytes > MAX_BYTES) {

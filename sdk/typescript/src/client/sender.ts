@@ -29,6 +29,7 @@ import {
   type SendSignal,
   type Transport,
 } from "./transport.js";
+import { type Message, toJson } from "./wire.js";
 
 /** Sends in flight or in a queue. */
 const MAX_SENDS = 16_384;
@@ -119,7 +120,7 @@ export class Sender {
   async #send(call: Call, send: Send): Promise<Result> {
     const { node, deadline, signal } = send;
     const { path, body } = call.request(send.waitMs, send.seen);
-    const json = body && JSON.stringify(body);
+    const json = body && toJson(body as Message);
     const [places, since] = [this.#placesOf(node), now()];
     if (this.#authorization !== this.#token.header && this.#transport instanceof NodeTransport) {
       this.#authorization = this.#token.header;

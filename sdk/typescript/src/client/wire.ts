@@ -25,6 +25,9 @@ import {
 
 export type Message = Record<string, unknown>;
 
+/** Characters of base64 from which {@link toJson} gains more than it costs. */
+const LONG_BODY = 4096;
+
 export function unknownAnswer(): never {
   throw new HoldfastError(UNKNOWN_ANSWER);
 }
@@ -196,6 +199,16 @@ export function requestMessage({ method, path, headers, body, partial }: Describ
     body_base64: base64(toBytes(body)),
     partial: partial || undefined,
   };
+}
+
+/** A long body is inserted afterwards: base64 needs no escapes, and `JSON.stringify` would scan and copy it. */
+export function toJson(call: Message): string {
+  const name = call.request ? "request" : "envelope";
+  const holder = call[name] as { body_base64: string } | undefined;
+  if (!holder || holder.body_base64.length < LONG_BODY) return JSON.stringify(call);
+  // Within a text, these quotes would be escaped.
+  const [before, after] = JSON.stringify({ ...call, [name]: { ...holder, body_base64: "" } }).split('"body_base64":""');
+  return `${before}"body_base64":"${holder.body_base64}"${after}`;
 }
 
 /** Appends the parameters that have a value. */

@@ -52,8 +52,10 @@ export function base64(bytes: Uint8Array): string {
 }
 
 export function fromBase64(text: string): Uint8Array {
-  if (NodeBuffer) return new Uint8Array(NodeBuffer.from(text, "base64"));
-  return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+  if (!NodeBuffer) return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+  const bytes = NodeBuffer.from(text, "base64");
+  // A small buffer is part of a pool that has other data, so only that is copied.
+  return bytes.length === bytes.buffer.byteLength ? new Uint8Array(bytes.buffer) : new Uint8Array(bytes);
 }
 
 /** Joins chunks. A single one is returned as it is. */
