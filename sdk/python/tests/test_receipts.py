@@ -303,6 +303,14 @@ def test_no_work_runs_in_an_open_transaction_or_after_the_lease(shop: Shop) -> N
         transact(shop.db, execution, pytest.fail)
 
 
+def test_a_connection_without_an_encoding_is_told_what_to_set(servers: Servers) -> None:
+    with (
+        psycopg.connect(servers.database, client_encoding="sql_ascii") as db,
+        pytest.raises(TypeError, match="client_encoding=utf8"),
+    ):
+        transact(db, attempt(new_name(), "1.1"), pytest.fail)
+
+
 def test_work_in_a_pipeline_is_not_taken_for_ended(shop: Shop) -> None:
     def work() -> Envelope:
         shop.db.cursor().executemany("SELECT %s", [[1], [2]])

@@ -250,6 +250,8 @@ class _Session:
         async def attempt() -> Envelope | T:
             nonlocal has_lock
             [(own_timeout, *_)] = await self.query(table.LABEL, row.label)
+            if isinstance(own_timeout, bytes):
+                raise TypeError("psycopg reads no text in the encoding SQL_ASCII: connect with client_encoding=utf8")
             if lock == table.LOCK and self.reclaims:
                 await self.query(RECLAIM, *row.values)
             # A fence of another origin would replace the seal.
