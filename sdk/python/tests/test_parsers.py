@@ -8,7 +8,7 @@ import random
 import pytest
 from simulation import grant
 
-from holdfast_client import FencingToken, InvalidKeyError, keys
+from holdfast_client import Envelope, FencingToken, InvalidKeyError, Request, keys
 from holdfast_client._core import wire
 from holdfast_client._core.runtime import Reply
 from holdfast_client._http import admission, blocking, outgoing
@@ -113,3 +113,13 @@ def test_a_budget_is_never_exceeded_and_evicts_only_slow_bodies(seed: int) -> No
     for share in shares:
         budget.free(share)
     assert budget.reserve(Share(), 1000, 0)
+
+
+def test_a_call_is_plain_json_whatever_the_length_of_its_body(seed: int) -> None:
+    rng = random.Random(seed)
+    for _ in range(100):
+        body, name = rng.randbytes(rng.randrange(6000)), rng.choice(['"body_base64":""', "body_base64", "\\"])
+        envelope = wire.encode_envelope(Envelope(201, body, [("a", name)]))
+        for part in (wire.encode_fingerprint(Request("POST", name, body=body)), {"envelope": envelope}, {}):
+            call = {"key": name, **part, "seen": 7}
+            assert wire.to_json(call) == json.dumps(call, separators=(",", ":")).encode()

@@ -27,8 +27,6 @@ from .view import Node, View
 type ConnectionEnd = Literal["refused", "cut", "silent"]
 
 _PROBE_TIMEOUT = 3.0
-# With arguments, `json.dumps` builds an encoder each time.
-_JSON = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 # A node ends a session at a line of more than 2 MiB, and all its calls would fail.
 _MAX_SESSION_BODY_BYTES = 2 * 1024 * 1024 - 256
 # No valid tenant or key is longer.
@@ -400,7 +398,7 @@ class Caller:
             fields["wait_ms"] = wire.millis(wait) or None
         fields = {name: value for name, value in fields.items() if value is not None}
         try:
-            body = _JSON.encode(fields).encode()
+            body = wire.to_json(fields)
         except ValueError:
             # NaN is not JSON. The node refuses a single request for it, but would end a session.
             body, key = json.dumps(fields).encode(), None

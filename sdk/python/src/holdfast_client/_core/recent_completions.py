@@ -31,7 +31,7 @@ _Epochs = dict[tuple[str, int], int]
 
 @dataclass(slots=True)
 class _Kept:
-    body: str
+    body: bytes
     epoch: tuple[str, int, int]
     confirmed_at: float
     until: float
@@ -55,7 +55,7 @@ class RecentCompletions:
             return
         # The key of an expired record may have been used again.
         until = now + min(_MAX_AGE, answer.value.expires_at_unix_ms / 1000 - time.time())
-        kept = _Kept(json.dumps(call.body), epoch, now, until)
+        kept = _Kept(wire.to_json(call.body or {}), epoch, now, until)
         with self._lock:
             self._queue.append(kept)
             self._bytes += len(kept.body)

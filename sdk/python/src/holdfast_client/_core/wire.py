@@ -20,6 +20,10 @@ _REFUSED_OUTRIGHT = frozenset({400, 401, 403, 404, 405, 407, 411, 413, 414, 415,
 # The pause that is advised after an answer that is not the store's.
 _FOREIGN_PAUSE = 1.0
 _NOT_FROM_NODE = "status {} is not from a node: check the address, and proxies on the way"
+# With arguments, `json.dumps` builds an encoder each time.
+_JSON = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
+# The characters of base64 from which `to_json` gains more than it costs.
+_LONG_BODY = 2048
 
 
 class ForeignError(StoreError):
@@ -47,6 +51,17 @@ class Granted:
 def millis(seconds: float) -> int:
     """Converts seconds to whole milliseconds, rounded up."""
     return math.ceil(round(seconds * 1000, 6))
+
+
+def to_json(call: Json) -> bytes:
+    """Raises `ValueError` for NaN. A long body is inserted afterwards: base64 needs no escapes, which are slow."""
+    name = "request" if "request" in call else "envelope"
+    body = call[name]["body_base64"] if name in call else ""
+    if len(body) < _LONG_BODY:
+        return _JSON.encode(call).encode()
+    # Within a text, these quotes would be escaped.
+    before, _, after = _JSON.encode({**call, name: {**call[name], "body_base64": ""}}).partition('"body_base64":""')
+    return f'{before}"body_base64":"{body}"{after}'.encode()
 
 
 def encode_fingerprint(request: model.Request | model.Digest) -> dict[str, Any]:
