@@ -18,7 +18,7 @@ from pathlib import Path
 from . import incident, planted, scenario
 from .bug import Bug
 from .clients import Clients
-from .soak import cost, faults, kills, languages, latency, sagas
+from .soak import cost, faults, growth, kills, languages, latency, sagas
 from .soak.fleet import Setup
 from .soak.orders import SIZES
 from .store import single_node
@@ -50,6 +50,7 @@ _SOAKS = {
     "faults": _Soak(faults.run, 300, [(planted.TAKES_A_CUT_FOR_AN_OUTAGE, 30, "ran again")]),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
     "cost": _Soak(cost.run, 1500, []),
+    "growth": _Soak(growth.run, 10_000, []),
 }
 #: The long tests of which `test` has a short run, with its size.
 _SHORT_RUNS = {"kills": 8, "sagas": 30, "languages": 1}
@@ -78,7 +79,7 @@ def _arguments() -> argparse.Namespace:
     soak.add_argument("--rows", nargs="+", choices=faults.ROWS, default=[], help="of the table of faults")
     soak.add_argument("--bodies", nargs="+", choices=SIZES, default=[], help="of the table of cost")
     soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
-    soak.add_argument("--size", type=int, help="number of kills, sagas, rounds of keys, or requests")
+    soak.add_argument("--size", type=int, help="number of kills, sagas, rounds of keys, requests, or stored keys")
     arguments = parser.parse_args()
     if arguments.command == "incident" and arguments.bug and arguments.target != _PLANTED:
         repeat.error(f"--bug needs the target {_PLANTED}")

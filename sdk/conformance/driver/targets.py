@@ -25,8 +25,8 @@ class Target:
     has_sagas: bool = True
     #: Number of requests that a process serves at a time, if each needs a thread.
     threads: int | None = None
-    #: Whether it has the route `/job/bare`.
-    has_bare_job: bool = False
+    #: Whether it has the routes with which jobs and receipts are measured.
+    has_cost_routes: bool = False
 
     def command(self, config: Path) -> list[str | Path]:
         """Returns the command that starts the server with this configuration."""
@@ -46,12 +46,12 @@ TARGETS = {
     for target in [
         Target("tower", "Rust"),
         Target("gateway", "Rust", has_sagas=False),
-        *(Target(name, "TypeScript", has_bare_job=True) for name in ("express4", "express5")),
+        *(Target(name, "TypeScript", has_cost_routes=True) for name in ("express4", "express5")),
         *(Target(name, "TypeScript") for name in ("fastify", "hono")),
-        *(Target(name, "Python", has_bare_job=True) for name in ("fastapi", "starlette")),
+        *(Target(name, "Python", has_cost_routes=True) for name in ("fastapi", "starlette")),
         *(Target(name, "Python", workers=4, threads=32) for name in ("flask", "django")),
-        Target("nethttp", "Go", has_sagas=False, has_bare_job=True),
-        Target("spring", "Java", has_sagas=False, threads=200, has_bare_job=True),
+        Target("nethttp", "Go", has_sagas=False, has_cost_routes=True),
+        Target("spring", "Java", has_sagas=False, threads=200, has_cost_routes=True),
     ]
 }
 

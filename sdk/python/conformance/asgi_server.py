@@ -18,6 +18,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+# Importing receipts changes thread pools, so only a server with a database does it.
+lazy from transactions import Transactions
+
 from holdfast_client import AsyncClient, AsyncSaga, AsyncSteps, Envelope, Execution, Step, StoreError, current_execution
 from holdfast_client import Request as Payload
 from holdfast_client.asgi import IdempotencyMiddleware
@@ -45,6 +48,7 @@ class Service:
         self._config = config
         self._client = AsyncClient(config["nodes"], **scripted.client_settings(config))
         self._saga = AsyncSaga("order", self._order)
+        self._transactions = Transactions(config["database"]) if "database" in config else None
         self._driver = httpx.AsyncClient(
             base_url=config["driver"],
             timeout=scripted.DRIVER_TIMEOUT,
@@ -58,6 +62,8 @@ class Service:
         app.add_route("/ready", lambda _: Response())
         app.add_route("/bare", self._bare, ["POST"])
         app.add_route("/job/bare", self._bare_job, ["POST"])
+        if self._transactions:
+            app.add_route("/transaction", self._transactions.serve, ["POST"])
         app.add_route("/recover", self._recover, ["POST"])
         app.add_route("/run/{policy}", self._job, ["POST"])
         app.add_route("/consume/{policy}", self._job, ["POST"])
@@ -73,6 +79,8 @@ class Service:
         app = self._framework()
         add = app.add_api_route if isinstance(app, FastAPI) else app.add_route
         add("/bare", self._bare, methods=["POST"])
+        if self._transactions:
+            add("/transaction", self._transactions.serve, methods=["POST"])
         add("/saga", self._run_saga, methods=["POST"])
         add("/{path:path}", self._scripted, methods=scripted.METHODS)
         if mount.get("compress") == "inside":

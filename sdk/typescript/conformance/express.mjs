@@ -5,6 +5,8 @@ import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import compression from "compression";
 import { executionOf, idempotency, send } from "holdfast-client/express";
+import { transact } from "holdfast-client/receipts";
+import pg from "pg";
 import { bareResult } from "./script.mjs";
 
 export async function listen({ target, client, config, script }) {
@@ -18,6 +20,14 @@ export async function listen({ target, client, config, script }) {
     const options = { tenant: config.tenant };
     const { status, value } = await client.run(req.get("idempotency-key"), req.body.toString(), work, options);
     res.status(201).set("idempotency-status", status).json(value);
+  });
+  const pool = new pg.Pool({ connectionString: config.database, idleTimeoutMillis: 0 });
+  const transaction = handle(async (req, res) => {
+    const response = await transact(pool, executionOf(req), async (db) => {
+      await db.query("INSERT INTO orders (item) VALUES ($1)", ["book"]);
+      return Response.json(bareResult(req.get("conformance-padding")), { status: 201 });
+    });
+    send(res, response);
   });
   const scripted = handle(async (req, res) => {
     const { status, headers, body } = await script.effect({
@@ -38,6 +48,7 @@ export async function listen({ target, client, config, script }) {
   app.get("/ready", (_req, res) => res.end());
   app.post("/bare", bare);
   app.post("/job/bare", raw, bareJob);
+  app.post("/transaction", raw, transaction);
   app.post(
     "/recover",
     handle(async (req, res) => res.json(await script.recover(script.tenant(req.get("conformance-tenant"))))),
@@ -53,6 +64,7 @@ export async function listen({ target, client, config, script }) {
     router.use(middleware);
     if (mount.compress === "inside") router.use(compression());
     router.post("/bare", bare);
+    router.post("/transaction", raw, transaction);
     router.post(
       "/saga",
       express.json({ limit: "1mb" }),

@@ -14,6 +14,7 @@ from ..processes import SUITE, Process, free_port, output_of, required_path
 from ..store import Store, single_node
 from ..targets import MOUNTS, Server, Target
 from ..values import Object, require
+from . import postgres
 from .fleet import Setup
 from .orders import SIZES, Size, send_all
 
@@ -26,12 +27,12 @@ _IDEMKIT = "idemkit==1.0.2"
 
 @dataclasses.dataclass(frozen=True)
 class _Route:
-    """A way to serve an order: the service, and the store that it uses."""
+    """A way to serve an order: the service, and the stores that it uses."""
 
     service: Process
     port: int
     path: str
-    store: Process | None = None
+    stores: tuple[Process, ...] = ()
     #: Whether each order is then sent again, which is measured by itself.
     is_replayed: bool = False
     #: Whether responses have `Idempotency-Status`.
@@ -39,9 +40,9 @@ class _Route:
 
 
 async def run(setup: Setup, orders: int) -> Object:
-    """Returns the medians for each target and size, as the time of the service + that of the store.
+    """Returns the medians for each target and size, as the time of the service + that of each of its stores.
 
-    Both stores use TLS and sync every write. `orders` is the size of a round of tiny orders.
+    The node and Redis use TLS, and all stores sync every write. `orders` is the size of a round of tiny orders.
     """
     key, certificate, token = (str(setup.folder / name) for name in ("key.pem", "certificate.pem", "token"))
     await output_of(
@@ -56,15 +57,16 @@ async def run(setup: Setup, orders: int) -> Object:
     os.environ["_JAVA_OPTIONS"] = "-XX:TieredStopAtLevel=4"
     node = single_node(setup.folder, "cost", "--tls", "allow", "--tls-cert", certificate, "--tls-key", key)
     figures: Object = {}
-    with contextlib.ExitStack() as stores:
+    async with contextlib.AsyncExitStack() as stores:
         stores.callback(os.environ.pop, "_JAVA_OPTIONS")
         stores.callback(node.kill)
         await Store([node]).start()
+        database = await stores.enter_async_context(postgres.running(setup.folder / "postgres.log"))
         for target in setup.targets:
             mounts = {name: MOUNTS[name] for name in ("plain", "hook")}
             server = Server(dataclasses.replace(target, workers=1), setup.folder, Ledger(), [node.port], mounts)
             server.use_tls(certificate, token)
-            routes = _routes_of(server, node.process)
+            routes = _routes_of(server, node.process, database)
             with contextlib.ExitStack() as services:
                 services.callback(server.kill)
                 await server.start()
@@ -76,16 +78,19 @@ async def run(setup: Setup, orders: int) -> Object:
     return figures
 
 
-def _routes_of(server: Server, node: Process) -> dict[str, _Route]:
+def _routes_of(server: Server, node: Process, database: postgres.Postgres) -> dict[str, _Route]:
     bare = _Route(server.processes[server.port], server.port, "/bare", has_status=False)
-    protected = dataclasses.replace(bare, store=node, has_status=True)
+    protected = dataclasses.replace(bare, stores=(node,), has_status=True)
     routes = {
         "unprotected": bare,
         "request": dataclasses.replace(protected, path="/plain/bare", is_replayed=True),
         "webhook": dataclasses.replace(protected, path="/hook/bare"),
     }
-    if server.target.has_bare_job:
+    if server.target.has_cost_routes:
         routes["job"] = dataclasses.replace(protected, path="/job/bare")
+        routes["transaction"] = dataclasses.replace(bare, path="/transaction", stores=(database,))
+        routes["receipt"] = dataclasses.replace(protected, path="/plain/transaction", stores=(node, database))
+        server.configure({"database": database.url})
     return routes
 
 
@@ -126,7 +131,7 @@ async def _start_peer(
         return False
 
     await process.wait_until(is_ready)
-    return _Route(process, port, "/plain/bare", redis, is_replayed=True, has_status=False)
+    return _Route(process, port, "/plain/bare", (redis,), is_replayed=True, has_status=False)
 
 
 async def _compare(target: Target, routes: dict[str, _Route], size: Size, orders: int) -> str:
@@ -156,8 +161,8 @@ async def _round(routes: dict[str, _Route], size: Size, tiny_orders: int) -> dic
 
 
 async def _measure(route: _Route, size: Size, orders: list[bytes], status: str) -> list[float]:
-    """Returns the microseconds for each order in the service, and in the store if there is one."""
-    processes = [route.service, *filter(None, [route.store])]
+    """Returns the microseconds for each order in the service, and in each of its stores."""
+    processes = [route.service, *route.stores]
     before_s = [process.processor_time_s() for process in processes]
     answers = await send_all(route.port, orders, size.callers)
     after_s = [process.processor_time_s() for process in processes]

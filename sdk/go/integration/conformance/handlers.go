@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
+	"database/sql"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -18,6 +19,7 @@ import (
 	"time"
 
 	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/receipts"
 )
 
 type object = map[string]any
@@ -58,6 +60,16 @@ func bareJob(client *holdfast.Client, tenant string) http.HandlerFunc {
 		}))
 		w.Header().Set("Idempotency-Status", string(result.Verdict))
 		result.ServeHTTP(w, r)
+	}
+}
+
+func transaction(db *sql.DB) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		must(io.Copy(io.Discard, r.Body))
+		must(receipts.Transact(r.Context(), db, nil, func(tx *sql.Tx) (holdfast.Response, error) {
+			must(tx.Exec("INSERT INTO orders (item) VALUES ($1)", "book"))
+			return bareResult(r)
+		})).ServeHTTP(w, r)
 	}
 }
 

@@ -4,6 +4,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/go-chi/chi/v5/middleware"
+	_ "github.com/jackc/pgx/v5/stdlib"
 
 	"holdfast.invalid/holdfast"
 )
@@ -27,6 +29,7 @@ type config struct {
 	TokenFile      string `json:"token_file"`
 	RetryBudget    *bool  `json:"retry_budget"`
 	Driver, Tenant string
+	Database       string
 	Mounts         map[string]mount
 }
 
@@ -73,14 +76,19 @@ func main() {
 		settings.Attempts = 1
 	}
 	client := must(holdfast.NewClient(settings))
+	db := must(sql.Open("pgx", c.Database))
+	db.SetMaxOpenConns(10)
+	db.SetMaxIdleConns(10)
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /ready", func(http.ResponseWriter, *http.Request) {})
 	mux.HandleFunc("POST /bare", bare)
 	mux.HandleFunc("POST /job/bare", bareJob(client, c.Tenant))
+	mux.HandleFunc("POST /transaction", transaction(db))
 	mux.HandleFunc("POST /run/{policy}", job(client, c))
 	for name, m := range c.Mounts {
 		protection := must(holdfast.NewMiddleware(client, m.options(c.Tenant)))
 		mux.Handle("POST /"+name+"/bare", m.wrap(protection, http.HandlerFunc(bare)))
+		mux.Handle("POST /"+name+"/transaction", m.wrap(protection, transaction(db)))
 		mux.Handle("/"+name+"/", m.wrap(protection, scripted(c.Driver)))
 	}
 	stopped, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)

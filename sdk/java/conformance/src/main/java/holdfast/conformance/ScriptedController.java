@@ -2,6 +2,7 @@ package holdfast.conformance;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.zaxxer.hikari.HikariDataSource;
 import holdfast.BatchConsumer;
 import holdfast.Checkpoint;
 import holdfast.Disposition;
@@ -14,6 +15,8 @@ import holdfast.Result;
 import holdfast.internal.Bytes;
 import holdfast.internal.Json;
 import holdfast.internal.Wire;
+import holdfast.jdbc.Receipts;
+import holdfast.jdbc.Transactions;
 import holdfast.servlet.Responses;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
@@ -22,6 +25,8 @@ import java.io.InputStream;
 import java.net.HttpURLConnection;
 import java.net.Proxy;
 import java.net.URI;
+import java.sql.PreparedStatement;
+import java.sql.SQLException;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
@@ -40,11 +45,15 @@ class ScriptedController {
     private final String driver;
     private final HoldfastClient client;
     private final Mounts mounts;
+    private final Receipts receipts;
 
     ScriptedController(Json config, HoldfastClient client, Mounts mounts) {
         this.client = client;
         this.mounts = mounts;
         driver = config.get("driver").text();
+        var pool = new HikariDataSource();
+        pool.setJdbcUrl("jdbc:" + config.get("database").value());
+        receipts = new Receipts(Transactions.of(pool));
     }
 
     @GetMapping("/ready")
@@ -63,6 +72,18 @@ class ScriptedController {
         Result result = client.run(job(request, request.getInputStream().readAllBytes()), _ -> bareResult(request));
         response.setHeader("idempotency-status", result.status().name().toLowerCase(Locale.ROOT));
         Responses.send(response, result.envelope());
+    }
+
+    @PostMapping({"/transaction", "/plain/transaction"})
+    void transaction(HttpServletRequest request, HttpServletResponse response) throws IOException, SQLException {
+        request.getInputStream().readAllBytes();
+        Responses.send(response, receipts.transact(Execution.current().orElse(null), connection -> {
+            try (PreparedStatement insert = connection.prepareStatement("INSERT INTO orders (item) VALUES (?)")) {
+                insert.setString(1, "book");
+                insert.executeUpdate();
+            }
+            return bareResult(request);
+        }));
     }
 
     @PostMapping("/run/*")
