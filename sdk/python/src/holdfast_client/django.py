@@ -6,6 +6,7 @@ WSGI middleware, whose functions get the `HttpRequest` here.
 
 import asyncio
 import atexit
+import codecs
 import contextlib
 import io
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -75,6 +76,8 @@ class IdempotencyMiddleware:
         atexit.register(self.settle)
         got_request_exception.connect(_on_exception)
         watch_connections()
+        # Django logs each refusal with this codec. A process that is out of files could not load it, and would hang up.
+        codecs.lookup("unicode_escape")
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         with in_request():
