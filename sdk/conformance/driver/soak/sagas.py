@@ -6,6 +6,7 @@ import json
 import random
 from dataclasses import dataclass, field
 
+from .. import wire
 from ..bug import Bug
 from ..processes import eventually
 from ..scenario import build_request
@@ -96,6 +97,7 @@ class _Saga:
         #: The calls that took effect, by their key.
         self.effects: dict[str, str] = {}
         self.has_begun = False
+        self.was_held = False
         self.killed_in: list[str] = []
         self.languages: set[str] = set()
         self._killers, self._bug = killers, bug
@@ -157,6 +159,7 @@ async def run(setup: Setup, count: int) -> Object:
         "kills of services": sum(killer.kills for killer in killers),
         "deaths in a step": killed_in.count("do"),
         "deaths in an undo": killed_in.count("undo"),
+        "held before their first step": sum(saga.was_held for saga in sagas),
         "finished without their caller": sum(not saga.plan.caller_returns for saga in sagas),
         "continued in another language": sum(len(saga.languages) > 1 for saga in sagas),
     }
@@ -169,14 +172,25 @@ async def _call(fleet: Fleet, saga: _Saga, dice: random.Random) -> None:
     request = build_request({"path": "/plain/saga", "json": {"case": saga.key, "steps": steps}}, saga.key)
 
     async def has_begun() -> bool:
-        await fleet.attempt(request, dice)
+        response = await fleet.attempt(request, dice)
+        if response and not saga.has_begun:
+            await _release(fleet, saga, response)
         return saga.has_begun
 
+    require(await eventually(has_begun, OPERATION_LIMIT_S), f"{saga.key} has not begun in {OPERATION_LIMIT_S} s")
     if saga.plan.caller_returns:
         response = await fleet.call(request, dice)
         saga.plan.check(saga.key, list(saga.effects.values()), response.status, response.json() or {})
-    else:
-        require(await eventually(has_begun, OPERATION_LIMIT_S), f"{saga.key} has not begun in {OPERATION_LIMIT_S} s")
+
+
+async def _release(fleet: Fleet, saga: _Saga, response: wire.Response) -> None:
+    """Acts as the operator. The service is not `repeatable`, so a kill before the first checkpoint holds the key."""
+    require_match({"code": "outcome-unknown"}, response.json(), f"the final response of {saga.key}, before any step,")
+    record = await fleet.store.record(TENANT, saga.key)
+    require(not record.get("checkpoint"), f"{saga.key} is held, although it has a checkpoint")
+    verdict = {"verdict": "not_executed", "fencing": record["fencing"], "actor": "driver", "reason": "no step began"}
+    await fleet.store.call("resolve", {"tenant": TENANT, "key": saga.key, **verdict})
+    saga.was_held = True
 
 
 async def _check_record(fleet: Fleet, saga: _Saga) -> None:
