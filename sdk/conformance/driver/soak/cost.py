@@ -123,12 +123,7 @@ async def _start_peer(
     process.start()
 
     async def is_ready() -> bool:
-        # idemkit opens a connection to Redis for each caller. That blocks it for seconds, and some get a 503.
-        tiny = SIZES["tiny"]
-        orders = [tiny.new_order("/plain/bare").encode() for _ in range(20 * tiny.callers)]
-        with contextlib.suppress(ConnectionRefusedError):
-            return await send_all(port, orders, tiny.callers) == {(201, None)}
-        return False
+        return (await wire.send(port, SIZES["tiny"].new_order("/plain/bare"))).status == 201
 
     await process.wait_until(is_ready)
     return _Route(process, port, "/plain/bare", (redis,), is_replayed=True, has_status=False)
