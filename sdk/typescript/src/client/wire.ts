@@ -25,7 +25,7 @@ import {
 
 export type Message = Record<string, unknown>;
 
-/** Characters of base64 from which {@link toJson} gains more than it costs. */
+/** Characters of base64 from which {@link toJson} inserts a body. That copies the call, so short ones are spared. */
 const LONG_BODY = 4096;
 
 export function unknownAnswer(): never {

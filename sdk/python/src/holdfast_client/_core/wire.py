@@ -22,7 +22,7 @@ _FOREIGN_PAUSE = 1.0
 _NOT_FROM_NODE = "status {} is not from a node: check the address, and proxies on the way"
 # With arguments, `json.dumps` builds an encoder each time.
 _JSON = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
-# The characters of base64 from which `to_json` gains more than it costs.
+# The characters of base64 from which `to_json` inserts a body. That copies the call, so short ones are spared.
 _LONG_BODY = 2048
 
 
