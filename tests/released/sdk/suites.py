@@ -23,7 +23,7 @@ SUITES = {
             tests/test_outgoing.py::test_the_recipe_for_tenacity_has_one_key_for_each_order
             tests/test_receipts.py::test_the_guide_runs_as_written
             tests/test_receipts_orm.py::test_the_example
-            tests/test_receipts_threads.py::test_the_example_of_a_retry_in_a_pool_writes_once"""
+            tests/test_receipts_threads.py::test_the_example_of_a_pool_writes_a_receipt"""
     ],
     "typescript": [
         "sdk/typescript/check test package workbox",
