@@ -16,7 +16,7 @@ x-confined: &confined
 
 x-holdfast: &holdfast
   <<: *confined
-  image: ${HOLDFAST_IMAGE:-localhost/holdfast:0.10.0}
+  image: ${HOLDFAST_IMAGE:-localhost/holdfast:0.11.0}
   stop_grace_period: 45s
 
 x-node: &node

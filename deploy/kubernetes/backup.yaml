@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: backup
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   schedule: "17 * * * *"
   timeZone: Etc/UTC
@@ -43,7 +43,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: backup
-              image: "registry.example.com/holdfast:0.10.0"
+              image: "registry.example.com/holdfast:0.11.0"
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
                 allowPrivilegeEscalation: false

@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -28,7 +28,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 data:
   gateway.toml: |
     listen = "0.0.0.0:8080"
@@ -52,7 +52,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   selector:
     app.kubernetes.io/name: holdfast
@@ -70,7 +70,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   replicas: 2
   strategy:
@@ -122,7 +122,7 @@ spec:
               app.kubernetes.io/component: gateway
       containers:
         - name: gateway
-          image: "registry.example.com/holdfast:0.10.0"
+          image: "registry.example.com/holdfast:0.11.0"
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false

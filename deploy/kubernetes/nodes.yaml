@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     holdfast/cluster: "payments"
     holdfast/region: "eu"
 spec:
@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   clusterIP: None
   # Nodes have to find each other before they are ready.
@@ -51,7 +51,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   selector:
     app.kubernetes.io/name: holdfast
@@ -69,7 +69,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   serviceName: holdfast-nodes
   replicas: 3
@@ -138,7 +138,7 @@ spec:
               app.kubernetes.io/component: node
       containers:
         - name: holdfast
-          image: "registry.example.com/holdfast:0.10.0"
+          image: "registry.example.com/holdfast:0.11.0"
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
@@ -221,7 +221,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   podSelector:
     matchLabels:
@@ -252,7 +252,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 spec:
   podSelector:
     matchLabels:

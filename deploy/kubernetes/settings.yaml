@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: "holdfast"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
 data:
   node.toml: |
     # A directory of the node's own, which it closes to other users. The root of the volume belongs to root.

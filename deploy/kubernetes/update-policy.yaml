@@ -7,7 +7,7 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
   name: holdfast-update.holdfast
   annotations:
     # An API server whose last binding with this paramKind is deleted reads no more budgets until it restarts.
@@ -53,7 +53,7 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
   name: holdfast-update.holdfast
   annotations:
     # An API server whose last binding with this paramKind is deleted reads no more budgets until it restarts.

@@ -23,7 +23,7 @@ import (
 )
 
 // A test compares the version with that of the store.
-const program = "holdfast-go/0.10.0"
+const program = "holdfast-go/0.11.0"
 
 // Config configures a [Client]. Only Nodes is required.
 //

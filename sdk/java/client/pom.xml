@@ -4,7 +4,7 @@
   <parent>
     <groupId>holdfast</groupId>
     <artifactId>holdfast-parent</artifactId>
-    <version>0.10.0</version>
+    <version>0.11.0</version>
   </parent>
   <artifactId>holdfast-client</artifactId>
   <description>The client, the servlet filter and JDBC receipts, without Spring</description>

@@ -4,7 +4,7 @@
   <parent>
     <groupId>holdfast</groupId>
     <artifactId>holdfast-parent</artifactId>
-    <version>0.10.0</version>
+    <version>0.11.0</version>
   </parent>
   <artifactId>holdfast-examples</artifactId>
   <description>Files that applications copy. Only the script `check` builds them, for their tests</description>

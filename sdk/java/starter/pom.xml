@@ -4,7 +4,7 @@
   <parent>
     <groupId>holdfast</groupId>
     <artifactId>holdfast-parent</artifactId>
-    <version>0.10.0</version>
+    <version>0.11.0</version>
   </parent>
   <artifactId>holdfast-spring-boot-starter</artifactId>
   <description>Holdfast for Spring Boot</description>

@@ -9,7 +9,7 @@
   </parent>
   <groupId>holdfast</groupId>
   <artifactId>holdfast-tests-boot3</artifactId>
-  <version>0.10.0</version>
+  <version>0.11.0</version>
   <description>The same tests in an application of Spring Boot 3, which uses the installed modules</description>
 
   <properties>

@@ -12,7 +12,7 @@ import { TrafficCounts } from "./counts.js";
 import { RecentRequests } from "./recent-requests.js";
 
 /** A test compares the version with that of package.json. */
-const PROGRAM = "holdfast-typescript/0.10.0";
+const PROGRAM = "holdfast-typescript/0.11.0";
 const MAX_REPORT_ENDPOINTS = 200;
 /** Limit for one report, and for all reports of a stop. A call in flight delays the end of a process. */
 const SEND_LIMIT_MS = 2000;

@@ -15,7 +15,7 @@ from ..errors import StoreError
 from .counts import Counts
 
 # A test compares the version with that of pyproject.toml.
-_PROGRAM = "holdfast-python/0.10.0"
+_PROGRAM = "holdfast-python/0.11.0"
 _MAX_REPORT_ENDPOINTS = 200
 # Seconds for one report, and for all reports of a stop.
 _SEND_LIMIT = 2.0

@@ -12,7 +12,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 /** Sends the counts of requests to the store, once a period. No request waits for it, and no failure leaves it. */
 public final class TrafficReporter {
     /** A test compares the version with that of the store. */
-    private static final String PROGRAM = "holdfast-java/0.10.0";
+    private static final String PROGRAM = "holdfast-java/0.11.0";
 
     private static final int MAX_REPORT_ENDPOINTS = 200;
     private static final Duration SEND_LIMIT = Duration.ofSeconds(2);
