@@ -38,14 +38,19 @@ const REQUESTS: [(&str, &str, &str, &str); 4] = [
     ("exact", "/v1/accounts/acme/charges", "application/json", r#"{"cents":8,"account":1234567890123456789}"#),
 ];
 
-const RELEASES: [&str; 9] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"];
+const RELEASES: [&str; 10] =
+    ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_every_release_are_replayed() -> anyhow::Result<()> {
     for release in RELEASES {
         let place = unpack(&archive_of(release))?;
         let mut node = place.start().run().await?;
-        let version = if release < "0.8.0" { ClusterVersion::NEWEST } else { ClusterVersion::LAST_RELEASE };
+        let version = match release {
+            "0.8.0" | "0.9.0" => ClusterVersion(16),
+            "0.10.0" => ClusterVersion(17),
+            _ => ClusterVersion::NEWEST,
+        };
         ensure!(ctl(&node, "upgrade", 0)?.contains(&format!("active version: {version}")), "{release}");
         ensure!(send_requests(&place, node.address(), true).await.context(release)? == 0, "{release} runs again");
         ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
