@@ -61,6 +61,9 @@ def main(url: str, store: str, tenant: str, lease: str) -> None:
     base = idempotent_task(Client(store, tenant=tenant), key=key, lease=float(lease), repeatable=True)
     app.task(name="job", base=base, max_retries=0, autoretry_for=(Exception,))(work)
     app.task(name="retried", base=base, max_retries=1, autoretry_for=(OSError,), default_retry_delay=0)(work)
+    held = idempotent_task(Client(store, tenant=tenant), key=key, lease=float(lease))
+    app.task(name="held", base=held, max_retries=0)(work)
+    app.task(name="limited", base=held, time_limit=1)(work)
     app.task(name="hasty", base=idempotent_task(Hasty(store, tenant=tenant), key=key, lease=600))(work)
     app.task(name="bare", acks_late=True)(work)
     hooks: Any = signals

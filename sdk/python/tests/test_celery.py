@@ -19,7 +19,7 @@ import celery
 import pytest
 import redis
 from celery.exceptions import Reject
-from support import LIMIT, PACKAGE, background, eventually, example, free_port
+from support import LIMIT, PACKAGE, background, eventually, example, free_port, granted
 
 from holdfast_client import Client, Digest, Envelope, HoldfastError, NotExecutedError, NotNow, current_execution
 from holdfast_client.celery import idempotent_task
@@ -133,6 +133,20 @@ def test_no_job_is_lost_or_repeated_without_a_flag(queue: Queue, client: Client,
             "seconds": round(time.monotonic() - started),
         }
         Path(SOAK_OUT, "celery.json").write_text(json.dumps(figures, indent=2) + "\n")
+
+
+def test_a_task_that_throws_or_is_killed_runs_after_the_verdict(
+    queue: Queue, client: Client, store: str, tmp_path: Path
+) -> None:
+    command = [sys.executable, str(PACKAGE / "tests/celery_worker.py"), queue.url, store, client.tenant, str(LEASE)]
+    with background(command, tmp_path / "worker.log"):
+        names = {queue.send("fails", "held"), queue.send("crash", "held"), queue.send("slow", "limited")}
+        eventually(lambda: len(list(client.list_keys(state="outcome_unknown"))) == len(names))
+        for held in client.list_keys():
+            assert client.resolve_not_executed(granted(client.claim(held.key, "test")), "test", "test")
+        queue.wait(names, "SUCCESS")
+    assert queue.seen("FAILURE") == set()
+    assert {queue.redis.get(f"runs:{name}") for name in names} == {b"2"}
 
 
 def test_waiting_keeps_retries_and_message(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 # pyright: reportMissingTypeStubs=false
 
+import operator
 from collections.abc import Iterator
 from typing import Any, cast
 from unittest.mock import Mock
@@ -11,13 +12,15 @@ import celery.app.base
 import flask
 import pytest
 from celery.contrib.testing import worker
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, OperationalError, Reject, Retry, SoftTimeLimitExceeded
 from django.db import transaction
 from kombu.connection import Connection
 from kombu.entity import Exchange, Queue
-from support import LIMIT, new_name, state_of
+from support import LIMIT, eventually, new_name, state_of
 
-from holdfast_client import Client, HoldfastError, NotNow, current_execution
+import holdfast_client.celery
+from holdfast_client import Client, Envelope, Grant, HoldfastError, Limited, NotExecutedError, NotNow, current_execution
+from holdfast_client._core import jobs
 from holdfast_client.celery import idempotent_task
 
 
@@ -270,30 +273,123 @@ def test_release_for_sees_the_error_behind_an_automatic_retry(app: Any, client: 
     assert flags == [False, False, True]
 
 
-@pytest.mark.parametrize("how", ["raise", "autoretry", "retry", "quiet", "reject", "unknown"])
-def test_a_task_that_is_not_repeatable_fails_once(app: Any, client: Client, how: str) -> None:
-    runs, errors = list[int](), list[Exception]()
+@pytest.fixture
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(holdfast_client.celery, "_MAX_COUNTDOWN", 0.1)
 
-    def work(task: Any, order: int) -> None:
-        runs.append(order)
-        if how in ("raise", "autoretry"):
-            raise OSError if how == "autoretry" else ValueError
-        if how == "reject":
-            raise Reject(requeue=True)
+
+@pytest.mark.usefixtures("short_pauses")
+@pytest.mark.parametrize(
+    "how", ["raise", "autoretry", "retry", "quiet", "requeue", "reject", "ignore", "replace", "unknown", "mutate"]
+)
+def test_a_held_task_runs_after_the_verdict(app: Any, client: Client, how: str) -> None:
+    retries, waits, failures = list[int](), list[Exception](), list[object]()
+    errors = {"raise": ValueError(), "autoretry": OSError(), "requeue": Reject(requeue=True), "reject": Reject()}
+    errors |= {"ignore": Ignore(), "mutate": ValueError()}
+
+    def work(task: Any, order: dict[str, int]) -> object:
+        retries.append(task.request.retries)
+        if len(retries) > 1:
+            return order
+        if how == "mutate":
+            order.clear()
+        if how in errors:
+            raise errors[how]
+        if how == "replace":
+            return task.replace(task.si(order))
         if how == "unknown":
             cast(Any, current_execution()).disposition = "lapses"
-        else:
-            task.retry(throw=how != "quiet")
+            return None
+        return task.retry(throw=how != "quiet")
+
+    def on_retry(_task: object, error: Exception, *_: object) -> None:
+        waits.append(error)
 
     def on_failure(_task: object, error: Exception, *_: object) -> None:
-        errors.append(error)
+        failures.append(error)
 
-    options = {"bind": True, "shared": False, "autoretry_for": (OSError,), "default_retry_delay": 0}
-    charge = app.task(base=idempotent_task(client, key=str, lease=600), on_failure=on_failure, **options)(work)
-    with working(app), pytest.raises(HoldfastError, match=r"release_for.*repeatable"):
-        result_of(charge.delay(7))
-    causes = {"raise": ValueError, "autoretry": OSError, "unknown": type(None)}
-    assert (runs, [type(error.__cause__) for error in errors]) == ([7], [causes.get(how, HoldfastError)])
+    base = idempotent_task(client, key=operator.itemgetter("id"), lease=1)
+    options = {"bind": True, "shared": False, "autoretry_for": (OSError,), "default_retry_delay": 0, "max_retries": 0}
+    charge = app.task(name="charge", base=base, on_retry=on_retry, on_failure=on_failure, **options)(work)
+    with working(app):
+        sent = charge.delay({"id": 7})
+        eventually(lambda: failures or sum("OutcomeUnknown" in str(error) for error in waits) > 1)
+        assert (sent.state, retries, failures) == ("RETRY", [0], [])
+        assert client.resolve_not_executed(eventually(lambda: claimed(client, "charge:7")), "test", "test")
+        assert (result_of(sent), retries, failures) == ({"id": 7}, [0, 0], [])
+
+
+def claimed(client: Client, key: str) -> Grant | None:
+    claim = client.claim(key, "test")
+    return claim if isinstance(claim, Grant) else None
+
+
+@pytest.mark.usefixtures("short_pauses")
+def test_a_held_task_is_replayed_after_the_verdict_and_its_chain_goes_on(
+    app: Any, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    def charge(_order: int) -> str:
+        raise OSError("the bank hung up")
+
+    def mail(receipt: str) -> str:
+        return f"mailed {receipt}"
+
+    first = app.task(name="bill", base=idempotent_task(client, key=str, lease=1), shared=False)(charge)
+    second = app.task(shared=False)(mail)
+    with working(app):
+        sent = (first.s(7) | second.s()).delay()
+        eventually(lambda: claimed(client, "bill:7")).complete(Envelope.json(200, "receipt"))
+        assert result_of(sent) == "mailed receipt"
+    [logged] = [record.exc_info[1] for record in caplog.records if record.name == "holdfast" and record.exc_info]
+    assert isinstance(cast(Any, logged).__cause__, OSError)
+    with pytest.raises(HoldfastError, match=r"OSError.*release_for.*repeatable"):
+        first.apply([8]).get()
+
+
+def test_the_pauses_of_a_held_task_grow_to_five_minutes(app: Any, client: Client) -> None:
+    def work(_order: int) -> None:
+        raise OSError
+
+    charge = app.task(name="charge", base=idempotent_task(client, key=str, lease=1), shared=False)(work)
+    charge.apply_async = publish = Mock()
+    countdowns, headers = list[float](), {"own": "header"}
+    for _ in range(9):
+        charge.push_request(id="a", args=[7], kwargs={}, called_directly=False, **headers)
+        with pytest.raises(Retry):
+            charge(7)
+        headers = publish.call_args.kwargs["headers"]
+        countdowns.append(publish.call_args.kwargs["countdown"])
+        eventually(lambda: state_of(client, "charge:7") == "outcome_unknown")
+    assert (countdowns, headers["own"]) == ([4, 8, 16, 32, 64, 128, 256, 300, 300], "header")
+
+
+@pytest.mark.parametrize("error", [SoftTimeLimitExceeded(), NotExecutedError(Limited("attempts", 1))])
+def test_a_task_that_has_not_begun_keeps_its_message(
+    app: Any, base: Any, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(jobs, "run", Mock(side_effect=error))
+
+    def work(_order: int) -> None:
+        pytest.fail("the task was executed")
+
+    charge = app.task(name="charge", base=base, shared=False)(work)
+    charge.apply_async = publish = Mock()
+    charge.push_request(id="a", args=[7], kwargs={}, called_directly=False)
+    with pytest.raises(Retry):
+        charge(7)
+    publish.assert_called_once()
+
+
+def test_a_retry_that_the_broker_does_not_take_keeps_its_message(app: Any, base: Any) -> None:
+    def work(task: Any, _order: int) -> None:
+        task.retry()
+
+    charge = app.task(name="charge", base=base, bind=True, shared=False)(work)
+    charge.apply_async = Mock(side_effect=OperationalError)
+    charge.push_request(id="a", args=[7], kwargs={}, called_directly=False)
+    with pytest.raises(Reject) as raised:
+        charge(7)
+    assert raised.value.requeue
 
 
 def test_a_task_that_has_done_nothing_or_goes_on_under_another_key_is_retried(app: Any, client: Client) -> None:

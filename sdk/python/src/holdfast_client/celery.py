@@ -3,8 +3,11 @@
 # Celery has no type annotations.
 # pyright: reportMissingTypeStubs=false
 
+import contextlib
 import functools
+import pickle
 import re
+import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -12,7 +15,7 @@ from typing import Any, NoReturn, Unpack, cast
 from urllib.parse import quote
 
 from celery import Task
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, OperationalError, Reject, Retry, SoftTimeLimitExceeded
 from kombu.entity import Queue
 from kombu.utils import json
 
@@ -29,6 +32,12 @@ __all__ = ["idempotent_task"]
 
 # A message whose countdown outlasts the broker's visibility timeout is delivered again and again.
 _MAX_COUNTDOWN = 300.0
+# The first pause of a message whose key is held. Each further one is twice as long.
+_FIRST_HELD_COUNTDOWN = 4.0
+# The header of such a message that has the seconds of its last pause.
+_HELD_COUNTDOWN = "holdfast_held_countdown"
+# Seconds before a message returns to its queue, so that it does not spin between the broker and the workers.
+_MIN_PAUSE = 1.0
 # It also writes the times, decimals and UUIDs that Celery's messages may have.
 _JSON: Any = json
 # Seconds for which a retry waits for the attempt that requested it, which is about to end.
@@ -58,7 +67,7 @@ def idempotent_task(
 
     The arguments are those of `Client.idempotent`, and the name is that of the task. A message that has to wait is
     published again, and keeps its retries. After an exception, except `NotNow` and those in `release_for`, the key is
-    held and the task fails without a retry, unless it is `repeatable`.
+    held, unless the task is `repeatable`. Its message then waits until the key is resolved.
     The task also has the task class of its application. It fails if its key was executed in another application or
     queue, unless `shared_keys` states that both do the same work.
     """
@@ -68,9 +77,12 @@ def idempotent_task(
     protection = _Protection(client, key, payload, shared_keys, options)
 
     class IdempotentTask(Task):
-        # By default Celery drops the message of a worker that dies.
+        # By default Celery drops the message of a worker that dies, or that it kills at the time limit.
         acks_late = True
         reject_on_worker_lost = True
+        acks_on_timeout = False
+        # With this setting it would drop that message once the task has used up its retries.
+        retry_on_worker_lost = False
         dont_autoretry_for = (NotNow,)
 
         def __init_subclass__(cls, **keywords: Any) -> None:
@@ -96,8 +108,13 @@ def idempotent_task(
             attempt = _attempt_of(self)
             if attempt:
                 attempt.check_retry(*args, **kwargs)
-            # It returns only with `throw=False`.
-            retry = cast(Any, super()).retry(*args, **kwargs)
+            try:
+                # It returns only with `throw=False`.
+                retry = cast(Any, super()).retry(*args, **kwargs)
+            except Reject as rejection:
+                # Celery drops the message if the broker does not take its copy.
+                rejection.requeue = isinstance(cast(Any, rejection).reason, OperationalError)
+                raise
             if attempt:
                 attempt.retry = retry
             return retry
@@ -140,7 +157,14 @@ class _Protection:
         if task.request.retries:
             options.setdefault("wait", _RETRY_WAIT)
         effect = functools.partial(attempt.execute, lambda: run(*args, **kwargs))
-        decision = self.client.consume(key, digest, effect, **options)
+        message = _Message.of(task) if has_message else None
+        try:
+            decision = self.client.consume(key, digest, effect, **options)
+        except SoftTimeLimitExceeded as error:
+            # The time has passed in a wait for the store, so the task has not begun.
+            decision = Decision("later", "store_failed", _MIN_PAUSE, error=error)
+        if message and _needs_verdict(decision) and not attempt.has_passed_message_on():
+            message.wait_for_verdict(attempt.failure(decision, "waits for a verdict"), is_new=bool(attempt.execution))
         if attempt.signal:
             raise attempt.signal
         if attempt.is_continued:
@@ -156,17 +180,64 @@ class _Protection:
                 raise error
             log.warning("a task is replayed without its result: task=%r error=%s", task.name, error)
             return None
-        if has_message and decision.action == "later" and decision.reason != "handler_failed":
-            _defer(task, decision)
-        # `NotExecutedError` has the advice itself, and whoever calls a task directly can handle its own exception.
-        is_held = decision.action == "dead_letter" and decision.reason in ("handler_failed", "outcome_unknown")
-        if is_held and attempt.execution and not _is_direct(task):
-            failure = f"has raised {decision.error!r}" if decision.error else "has left its outcome unknown"
-            raise HoldfastError(f"the task {failure}, and is not retried. {HELD_ADVICE}") from decision.error
+        if message and decision.action == "later" and decision.reason != "handler_failed":
+            message.postpone(decision)
+        # Whoever calls a task directly can handle its own exception.
+        if _needs_verdict(decision) and not _is_direct(task):
+            raise attempt.failure(decision, "is not retried")
         if decision.reason == "not_now":
             raise decision.error or jobs.spent(NotNow(decision.delay))
         # `NotNow` would tell an enclosing job that nothing was done.
         raise decision.error or HoldfastError("the task has left its outcome unknown: retry with the same key")
+
+
+@dataclass(frozen=True, slots=True)
+class _Message:
+    """The message of a running task. Celery deletes it when the task ends, so one that has to wait is published again.
+
+    `Task.retry` would count a retry, and fail the task after the last one.
+    """
+
+    task: Any
+    arguments: bytes | None
+    """As they have arrived. The task may change its own, and a copy with those would be refused as a mismatch."""
+
+    @classmethod
+    def of(cls, task: Any) -> _Message:
+        with contextlib.suppress(pickle.PickleError, TypeError, AttributeError):
+            return cls(task, pickle.dumps((task.request.args, task.request.kwargs)))
+        return cls(task, None)
+
+    def postpone(self, decision: Decision) -> NoReturn:
+        if decision.reason in ("store_failed", "outcome_unknown"):
+            log.warning(
+                "a task is delayed: task=%r reason=%s error=%s", self.task.name, decision.reason, decision.error
+            )
+        countdown = min(decision.delay, _MAX_COUNTDOWN)
+        self._publish_again(countdown, decision.error or NotNow(countdown), {})
+
+    def wait_for_verdict(self, error: Exception, *, is_new: bool) -> NoReturn:
+        """`is_new`: the key is held because of this delivery. Celery logs no exception of a task that it retries."""
+        task = self.task
+        last = 0 if is_new else task.request.get(_HELD_COUNTDOWN)
+        countdown = min(max(2 * last if isinstance(last, int) else 0, _FIRST_HELD_COUNTDOWN), _MAX_COUNTDOWN)
+        text = "the key of a task is held, so its message waits for a verdict: task=%r id=%s countdown=%d"
+        if is_new:
+            log.error(text, task.name, task.request.id, countdown, exc_info=error)
+        else:
+            log.warning(text, task.name, task.request.id, countdown)
+        self._publish_again(countdown, error, {_HELD_COUNTDOWN: int(countdown)})
+
+    def _publish_again(self, countdown: float, reason: Exception, headers: dict[str, int]) -> NoReturn:
+        try:
+            args, kwargs = pickle.loads(self.arguments) if self.arguments else (None, None)
+            copy = self.task.signature_from_request(None, args, kwargs, countdown=countdown)
+            copy.apply_async(headers={**(copy.options["headers"] or {}), **headers})
+        except Exception as error:
+            with contextlib.suppress(SoftTimeLimitExceeded):
+                time.sleep(_MIN_PAUSE)
+            raise Reject(error, requeue=True) from error
+        raise Retry(exc=reason, when=countdown)
 
 
 @dataclass(slots=True)
@@ -222,6 +293,22 @@ class _Attempt:
         if jobs.will_be_held(execution) and self._may_have_key({"task": self.task.name, **call}):
             raise exc or HoldfastError("the task has asked for a retry")
 
+    def has_passed_message_on(self) -> bool:
+        """Whether the task has ended by publishing a retry or a replacement, which has its id and its chain."""
+        return self.is_continued and any(
+            each is not None for each in (self.retry, self.replacement, getattr(self.signal, "sig", None))
+        )
+
+    def failure(self, decision: Decision, consequence: str) -> Exception:
+        """Returns the error for a held key. The `NotExecutedError` of a task that has not run has the advice itself."""
+        cause = decision.error or self.signal
+        if cause and not self.execution:
+            return cause
+        ending = f"has raised {cause!r}" if cause else "has left its outcome unknown"
+        error = HoldfastError(f"the task {ending}, and {consequence}. {HELD_ADVICE}")
+        error.__cause__ = cause
+        return error
+
     def _with_route(self, result: Envelope) -> Envelope:
         if self.route is None or result is jobs.UNAVAILABLE:
             return result
@@ -235,6 +322,11 @@ class _Attempt:
             return self.keyed.identify(signature["args"], signature["kwargs"])[0] == self.key
         except Exception:
             return True
+
+
+def _needs_verdict(decision: Decision) -> bool:
+    """Whether the key is held, or has used up its attempts. No other dead letter can ever run."""
+    return decision.action == "dead_letter" and decision.reason in ("handler_failed", "outcome_unknown", "limited")
 
 
 def _attempt_of(task: object) -> _Attempt | None:
@@ -366,15 +458,3 @@ def _listed(signatures: object) -> list[object]:
     if isinstance(signatures, list | tuple):
         return list(cast(list[object], signatures))
     return [signatures] if signatures else []
-
-
-def _defer(task: Any, decision: Decision) -> NoReturn:
-    """`Task.retry` would count a retry, and drop the message if it cannot publish its copy."""
-    if decision.reason in ("store_failed", "outcome_unknown"):
-        log.warning("a task is delayed: task=%r reason=%s error=%s", task.name, decision.reason, decision.error)
-    countdown = min(decision.delay, _MAX_COUNTDOWN)
-    try:
-        task.signature_from_request(countdown=countdown).apply_async()
-    except Exception as error:
-        raise Reject(error, requeue=True) from error
-    raise Retry(exc=decision.error or NotNow(countdown), when=countdown)
