@@ -5,7 +5,15 @@ import { type ChildProcess, fork } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, test } from "node:test";
-import { DelayedError, type Job, Queue, RateLimitError, WaitingChildrenError, Worker } from "bullmq";
+import {
+  DelayedError,
+  type Job,
+  Queue,
+  RateLimitError,
+  UnrecoverableError,
+  WaitingChildrenError,
+  Worker,
+} from "bullmq";
 import { Redis } from "ioredis";
 import { processor } from "../src/adapters/bullmq.js";
 import { Client, NotNow } from "../src/index.js";
@@ -24,6 +32,13 @@ function openQueue(name: string): Queue {
   const queue = new Queue(name, { connection });
   atEnd(() => queue.close());
   return queue;
+}
+
+async function claimOf(tenant: string, key: string) {
+  await eventually(async () => (await client.lookup(tenant, key))?.state === "outcome_unknown");
+  const claim = await client.claim({ tenant, key, worker: "test" });
+  assert.ok(claim.outcome === "claimed");
+  return claim.grant;
 }
 
 /** Works off a job for each entry. Workers that die are replaced, and one is killed after every 50 jobs. */
@@ -176,23 +191,77 @@ describe("BullMQ", { concurrency: true }, () => {
     assert.equal(await deliver("mail", "earlier"), "stored");
   });
 
-  test("a job that is not repeatable runs once, and fails with the advice, also if it postpones itself", async () => {
-    const [queue, runs] = [openQueue("held"), [] as string[]];
-    const once = processor(client, { key: (job: Job) => job.data }, async (job, _execution, token) => {
+  test("a held job outlasts removeOnFail and its one attempt, and runs after the verdict", async () => {
+    const [queue, runs, tenant] = [openQueue("held"), [] as string[], "held"];
+    const once = processor(client, { tenant, key: (job: Job) => job.data, leaseMs: 1000 }, async (job, _, token) => {
+      if (runs.includes(job.name)) return runs.push(job.name);
       runs.push(job.name);
-      if (job.name === "throws") throw new Error("no mail was sent");
       if (job.name === "limited") throw new RateLimitError();
+      if (job.name !== "delayed") throw new UnrecoverableError("no mail was sent");
       await job.moveToDelayed(Date.now(), token);
       throw new DelayedError();
     });
     const worker = new Worker(queue.name, once, { connection });
     atEnd(() => worker.close());
-    const names = ["delayed", "limited", "throws"];
-    for (const { id = "" } of await queue.addBulk(names.map((name) => ({ name, data: 7, opts: { attempts: 5 } })))) {
-      const job = await eventually(() => queue.getJob(id).then((job) => (job?.finishedOn ? job : undefined)));
-      assert.match(`${job.attemptsMade} ${job.failedReason}`, /^1 .*NotNow.*repeatable/);
+    const names = ["delayed", "executed", "limited", "throws"];
+    const jobs = await queue.addBulk(names.map((name) => ({ name, data: 7, opts: { removeOnFail: true } })));
+    for (const job of jobs) {
+      const found = async () => (await queue.getJob(job.id ?? "")) ?? assert.fail("the job is gone");
+      const reason = await eventually(async () => (await found()).failedReason);
+      assert.match(reason, /waits \d+ s for a verdict.*NotNow.*repeatable/);
+      const claim = await claimOf(tenant, `held:${job.name}:7`);
+      if (job.name === "executed") await claim.complete({ status: 200, body: '"paid"' });
+      else assert.ok(await client.resolveNotExecuted(claim, "test", "test"));
     }
-    assert.deepEqual(runs.sort(), names);
+    for (const job of jobs) await eventually(() => job.isCompleted());
+    assert.deepEqual(runs.sort(), ["delayed", "delayed", "executed", "limited", "limited", "throws", "throws"]);
+    assert.equal((await queue.getJob(jobs[1]?.id ?? ""))?.returnvalue, "paid");
+  });
+
+  test("the pauses of a held job grow to five minutes, and keep its error", async () => {
+    const queue = openQueue("pauses");
+    const fail = () => Promise.reject(new Error("no mail was sent"));
+    const once = processor(client, { tenant: "pauses", key: (job: Job) => job.data, lapseFor: [Error] }, fail);
+    const worker = new Worker(queue.name, once, { connection });
+    atEnd(() => worker.close());
+    const [job, pauses] = [await queue.add("charge", 7), [] as number[]];
+    while (pauses.length < 9) {
+      await eventually(() => job.isDelayed());
+      const { delay, failedReason, attemptsMade } = (await queue.getJob(job.id ?? "")) ?? assert.fail();
+      assert.match(`${attemptsMade} ${failedReason}`, /^0 .*no mail was sent/);
+      pauses.push(delay / 1000);
+      await eventually(async () => (await client.lookup("pauses", "pauses:charge:7"))?.state === "outcome_unknown");
+      await job.promote();
+    }
+    assert.deepEqual(pauses, [4, 8, 16, 32, 64, 128, 256, 300, 300]);
+  });
+
+  test("a job outlasts two killed workers with the default maxStalledCount", async () => {
+    const queue = openQueue("killed");
+    const job = await queue.add("charge", 7, { removeOnFail: true });
+    const locks = { lockDuration: 1000, stalledInterval: 200 };
+    const options = { tenant: "killed", key: (job: Job) => job.data, leaseMs: 1000, workLimitMs: 0 };
+    const startWorker = (work: () => unknown) => {
+      const worker = new Worker(queue.name, processor(client, options, work), { connection, ...locks });
+      atEnd(() => worker.close(true));
+      return worker;
+    };
+    for (const _ of ["first", "second"]) {
+      const begun = Promise.withResolvers<void>();
+      const dying = startWorker(() => new Promise(() => begun.resolve()));
+      await job.promote().catch(() => {});
+      await begun.promise;
+      await dying.close(true);
+      const next = startWorker(assert.fail);
+      await eventually(async () => {
+        const found = (await queue.getJob(job.id ?? "")) ?? assert.fail("the job is gone");
+        return found.delay >= 4000;
+      });
+      await next.close();
+      assert.ok(await client.resolveNotExecuted(await claimOf("killed", "killed:charge:7"), "test", "test"));
+    }
+    startWorker(() => "paid");
+    await eventually(() => job.isCompleted());
   });
 
   test("waiting uses no attempt, an exception one, and a dead letter all", async () => {

@@ -35,6 +35,11 @@ export type LaterReason =
   | "not_now"
   | "handler_failed";
 
+/** Whether the store has paused this worker or its endpoint, because their attempts keep ending as held. */
+export function isPause(error: unknown): boolean {
+  return error instanceof NoResultError && error.reason.outcome === "limited" && error.reason.limit === "paused";
+}
+
 /** Whatever a handler throws says nothing about its own key, not even the error of a job within it. */
 export function decisionAfterHandler(error: unknown, execution: Execution): Decision<never> {
   const { chosen, holds } = execution;
