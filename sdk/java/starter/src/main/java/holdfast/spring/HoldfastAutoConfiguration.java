@@ -14,6 +14,7 @@ import org.springframework.aop.config.AopConfigUtils;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
+import org.springframework.beans.factory.config.ConfigurableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistry;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnBooleanProperty;
@@ -182,6 +183,17 @@ public final class HoldfastAutoConfiguration {
         @Lazy(false)
         ListenerContainers holdfastListenerContainers() {
             return new ListenerContainers();
+        }
+
+        @Bean
+        static ListenerSetup.OfBeans holdfastContainerSetup() {
+            return new ListenerSetup.OfBeans();
+        }
+
+        @Bean
+        @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+        static ListenerSetup holdfastListenerSetup(ConfigurableBeanFactory beans) {
+            return new ListenerSetup(beans);
         }
     }
 }

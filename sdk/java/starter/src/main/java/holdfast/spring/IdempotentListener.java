@@ -18,8 +18,10 @@ import org.springframework.kafka.support.KafkaUtils;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * Passes the records of a poll to a {@link BatchConsumer}, and commits only those that are done. It throws no exception
- * of a record, so no error handler can skip one. Its container needs the ack mode {@code MANUAL}.
+ * Passes the records of a poll to a {@link BatchConsumer}, and commits only those that are done.
+ *
+ * <p>Keep it in a field of the class that has the {@code @KafkaListener}, or make it the listener of a container that is
+ * a bean. The starter then gives the container the ack mode {@code MANUAL}, and an error handler that skips no record.
  */
 public final class IdempotentListener<K, V> implements BatchAcknowledgingMessageListener<K, V> {
     private final BatchConsumer<ConsumerRecord<K, V>> consumer;
@@ -54,6 +56,22 @@ public final class IdempotentListener<K, V> implements BatchAcknowledgingMessage
             throw new AssertionError(
                     "an IdempotentListener needs a container with the ack mode MANUAL and no transactions");
         }
+        boolean maySkip = !ListenerContainers.skipsNothing();
+        if (maySkip) {
+            Warnings.warn("the error handler of a container may skip records after a failed commit: keep the "
+                    + "IdempotentListener in a field of the class with the @KafkaListener, or make its container a bean");
+        }
+        try {
+            consume(records, acknowledgment);
+        } catch (RuntimeException e) {
+            if (maySkip) {
+                throw new AssertionError("the container stops, because its error handler would skip records", e);
+            }
+            throw e;
+        }
+    }
+
+    private void consume(List<ConsumerRecord<K, V>> records, Acknowledgment acknowledgment) {
         BatchConsumer.Progress progress = consumer.consume(records, KafkaUtils.getConsumerGroupId());
         if (progress.done() == records.size()) {
             acknowledgment.acknowledge();

@@ -7,6 +7,7 @@ import org.springframework.context.ApplicationListener;
 import org.springframework.kafka.event.ConsumerStartingEvent;
 import org.springframework.kafka.event.ConsumerStoppedEvent;
 import org.springframework.kafka.event.KafkaEvent;
+import org.springframework.kafka.listener.AbstractMessageListenerContainer;
 import org.springframework.kafka.listener.MessageListenerContainer;
 
 /** Finds the Kafka container that calls a listener. Each announces its consumer on the consumer's own thread. */
@@ -19,6 +20,12 @@ final class ListenerContainers implements ApplicationListener<KafkaEvent> {
             Collection<TopicPartition> assigned = container.getAssignedPartitions();
             return assigned != null && assigned.contains(partition);
         });
+    }
+
+    /** Whether the container of this thread delivers its records again after any exception. */
+    static boolean skipsNothing() {
+        return OF_THREAD.get() instanceof AbstractMessageListenerContainer<?, ?> container
+                && container.getCommonErrorHandler() instanceof RepeatingErrorHandler;
     }
 
     @Override

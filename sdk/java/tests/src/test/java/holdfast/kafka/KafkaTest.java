@@ -181,7 +181,6 @@ class KafkaTest {
     private ConfigurableApplicationContext listen(IdempotentListener<String, String> listener, String group) {
         var properties = new ContainerProperties(client.tenant());
         properties.setGroupId(group);
-        properties.setAckMode(ContainerProperties.AckMode.MANUAL);
         properties.setMessageListener(listener);
         var factory = new DefaultKafkaConsumerFactory<>(
                 Map.of("bootstrap.servers", broker.address(), "auto.offset.reset", "earliest"),

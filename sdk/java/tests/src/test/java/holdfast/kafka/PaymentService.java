@@ -15,7 +15,6 @@ import java.io.UncheckedIOException;
 import java.time.Duration;
 import java.util.List;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
-import org.springframework.boot.SpringBootVersion;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.boot.builder.SpringApplicationBuilder;
@@ -39,12 +38,9 @@ final class PaymentService {
     }
 
     public static void main(String[] args) throws ClassNotFoundException {
-        String module = SpringBootVersion.getVersion().startsWith("3.") ? "autoconfigure.kafka" : "kafka.autoconfigure";
-        Class<?> kafka = Class.forName("org.springframework.boot." + module + ".KafkaAutoConfiguration");
-        new SpringApplicationBuilder(PaymentService.class, kafka)
+        new SpringApplicationBuilder(PaymentService.class, Recipe.kafkaConfiguration())
                 .web(WebApplicationType.NONE)
                 .properties(
-                        "spring.kafka.listener.ack-mode=manual",
                         "spring.kafka.listener.poll-timeout=200ms",
                         "spring.kafka.consumer.auto-offset-reset=earliest",
                         "spring.kafka.consumer.max-poll-records=50",
