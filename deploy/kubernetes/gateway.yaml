@@ -101,7 +101,7 @@ spec:
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
-      # Longer than preStop and the settings `drain` and `settle` together.
+      # A shutdown takes at most preStop + `drain` + `settle` + 2 s. By default `drain` is the longest `upstream_timeout`.
       terminationGracePeriodSeconds: 120
       topologySpreadConstraints:
         - topologyKey: "topology.kubernetes.io/zone"

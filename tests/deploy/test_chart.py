@@ -274,6 +274,22 @@ def test_a_gateway_knows_the_other_regions_unless_its_settings_name_nodes() -> N
     assert elsewhere(three) == eu
 
 
+@pytest.mark.parametrize(
+    ("config", "stop_s"),
+    [
+        ("[[route]]", 60 + 10),
+        ('[[route]]\nupstream_timeout = "5m"\n[[route]]\nupstream_timeout = "90s"', 300 + 10),
+        ("route = [{ 'upstream_timeout'='1h' }] # [[route]]", 3600 + 10),
+        ('drain = "1d"\nsettle = "200500ms"\n[[route]]', 86400 + 201),
+        ('drain = "0900s"\n[[route]]\nupstream_timeout = "2m"', 900 + 10),
+    ],
+)
+def test_a_gateway_is_not_killed_before_its_requests_have_ended(config: str, stop_s: int) -> None:
+    pod = pods_of(render(EXAMPLE, {"gateway": {"config": config}}))["gateway"]
+    stop_s += pod["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
+    assert stop_s + 2 < pod["terminationGracePeriodSeconds"] < stop_s + 60
+
+
 def test_the_values_of_the_guide_can_be_used_as_printed(tmp_path: Path) -> None:
     guide = (REPOSITORY / "docs/guides/deploy/kubernetes.md").read_text()
     first, appended, several = re.findall(r"^```yaml\n(.*?)^```", guide, re.M | re.S)

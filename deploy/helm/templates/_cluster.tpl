@@ -148,3 +148,15 @@ tls_key = "/etc/holdfast/tls/tls.key"
 {{- end }}
 {{ trim .Values.gateway.config }}
 {{- end }}
+
+{{/* Takes TOML, a pattern of names, and their default in seconds. Returns the longest of these durations, in seconds. */}}
+{{- define "holdfast.longestSeconds" -}}
+{{- $longest := index . 2 }}
+{{- $setting := printf `\b(?:%s)["']?\s*=\s*["']+(\d+)(ms|s|m|h|d)` (index . 1) }}
+{{- $unitsMs := dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000 "d" 86400000 }}
+{{- range regexFindAll $setting (first .) -1 }}
+{{- $ms := mul (regexReplaceAll $setting . "${1}" | atoi) (regexReplaceAll $setting . "${2}" | get $unitsMs) }}
+{{- $longest = max $longest (div (add $ms 999) 1000) }}
+{{- end }}
+{{- $longest }}
+{{- end }}

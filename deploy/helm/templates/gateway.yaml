@@ -32,8 +32,10 @@ spec:
         {{- merge (dict "checksum/settings" (sha256sum $settings)) .Values.pod.annotations | toYaml | nindent 8 }}
     spec:
       {{- include "holdfast.pod" . | nindent 6 }}
-      # Longer than preStop and the settings `drain` and `settle` together.
-      terminationGracePeriodSeconds: 120
+      # A shutdown takes at most preStop + `drain` + `settle` + 2 s. By default `drain` is the longest `upstream_timeout`.
+      {{- $drain := include "holdfast.longestSeconds" (list .Values.gateway.config "drain|upstream_timeout" 60) }}
+      {{- $settle := include "holdfast.longestSeconds" (list .Values.gateway.config "settle" 10) }}
+      terminationGracePeriodSeconds: {{ add $drain $settle 50 }}
       {{- with .Values.spreadOver }}
       topologySpreadConstraints:
         {{- range . }}
