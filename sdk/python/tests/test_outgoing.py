@@ -380,3 +380,91 @@ def test_a_call_beside_an_equal_one_needs_the_name_of_its_step(call: Call, clien
     with support.server(respond) as address:
         client.run("k", REQUEST, effect)
     assert [type(error) for error in errors] == [RuntimeError]
+
+
+class Provider:
+    """It stores its answer to each key, and gives a new key the next of `answers`. A 201 is an effect."""
+
+    def __init__(self, *answers: int) -> None:
+        self.answers = list(answers)
+        self.stored: dict[str, int] = {}
+        self.sent: list[str] = []
+        self.marks = {"idempotent-replayed": "true"}
+
+    def respond(self, received: Received) -> Response:
+        assert received.body
+        self.sent.append(key := received.headers["idempotency-key"].strip('"'))
+        if key in self.stored:
+            return self.stored[key], self.marks, b""
+        self.stored[key] = self.answers.pop(0)
+        return self.stored[key], {}, b""
+
+
+def attempt(client: Client, work: Callable[[Execution], object]) -> object:
+    """Makes one more attempt of the job `k`."""
+    results: list[object] = []
+
+    def effect(execution: Execution) -> Envelope:
+        results.append(work(execution))
+        execution.disposition = "released"
+        return Envelope(204)
+
+    client.run("k", REQUEST, effect)
+    return results[0]
+
+
+@pytest.mark.parametrize("step", [None, "charge", "nested"])
+def test_a_step_takes_a_new_key_after_a_definite_refusal(call: Call, client: Client, step: str | None) -> None:
+    provider = Provider(400, 404, 422, 201)
+
+    def work(execution: Execution) -> int:
+        with contextlib.ExitStack() as steps:
+            for name in {None: [], "charge": ["charge"], "nested": ["order", "nested"]}[step]:
+                steps.enter_context(execution.step(name))
+            return call(f"http://{address}/")
+
+    with support.server(provider.respond) as address:
+        assert [attempt(client, work) for _ in range(5)] == [400, 404, 422, 201, 201]
+    parent, name = child_key("k", "order") if step == "nested" else "k", step or f"POST http://{address}/"
+    keys = [child_key(parent, name + suffix) for suffix in ("", "#2", "#3", "#4")]
+    assert provider.sent == [key for length in (1, 2, 3, 4, 4) for key in keys[:length]]
+
+
+@pytest.mark.parametrize(
+    ("status", "marks"),
+    [
+        (500, {"idempotent-replayed": "true"}),
+        (402, {"idempotent-replayed": "true"}),
+        (400, {"idempotent-replayed": "true", "idempotency-outcome": "unknown"}),
+        (400, {}),
+    ],
+)
+def test_a_step_keeps_its_key_after_any_other_answer(
+    call: Call, client: Client, status: int, marks: dict[str, str]
+) -> None:
+    provider = Provider()
+    provider.marks = marks
+    with support.server(provider.respond) as address:
+        provider.stored[child_key("k", f"POST http://{address}/")] = status
+        assert [attempt(client, lambda _: call(f"http://{address}/")) for _ in range(2)] == [status] * 2
+    assert len(set(provider.sent)) == 1
+
+
+def test_one_attempt_takes_one_new_key_and_a_step_has_sixteen(call: Call, client: Client) -> None:
+    provider = Provider(*[400] * 16)
+    with support.server(provider.respond) as address:
+        for number in range(1, 19):
+            attempt(client, lambda _: [call(f"http://{address}/") for _ in range(2)])
+            assert len(provider.stored) == min(number, 16)
+            assert provider.sent[-2:] == [list(provider.stored)[-1]] * 2
+        provider.stored["own"] = 400
+        assert attempt(client, lambda _: call(f"http://{address}/", headers={"idempotency-key": "own"})) == 400
+
+
+@pytest.mark.parametrize("first", [None, (429, {}, b""), (307, {"location": "/other"}, b"")])
+def test_a_resend_shows_no_outdated_refusal(call: Call, client: Client, first: Response | None) -> None:
+    provider, troubles = Provider(400, 201), list[Response | None]()
+    with support.server(lambda sent: troubles.pop() if troubles else provider.respond(sent)) as address:
+        assert [attempt(client, lambda _: call(f"http://{address}/")) for _ in range(2)] == [400, 201]
+        troubles.append(first)
+        assert attempt(client, lambda _: call(f"http://{address}/")) == 201

@@ -7,6 +7,7 @@ import { DEFAULT_PAGES } from "./http/refusals.js";
 import type { Disposition } from "./http/rules.js";
 import { childKey, quoteKey } from "./keys.js";
 import type { Log } from "./log.js";
+import type { StepKeys } from "./outgoing/step-keys.js";
 import { builtin } from "./platform/builtins.js";
 
 const TRACING_HEADERS = ["correlation-id", "traceparent", "tracestate"];
@@ -54,6 +55,8 @@ export class Execution {
   saga: "running" | "suspended" | "finished" | undefined;
   /** @internal The statuses of errors that outgoing calls have returned. A response with one may be passing it on. */
   receivedStatuses: Set<number> | undefined;
+  /** @internal The keys of each step that it has called, by the first one. */
+  stepKeys: Map<string, StepKeys> | undefined;
   readonly #grant: Grant;
 
   /** @internal */
@@ -133,6 +136,8 @@ export interface Scope {
   execution?: Execution;
   /** The key of the saga step or the undo that is running. */
   stepKey?: string;
+  /** The name of that step. The undo of a conflict has none. */
+  stepName?: string;
   /** The step is awaited. It keeps its key even if the handler has answered, because the next attempt repeats it. */
   isInStep?: boolean;
   /** Ends a scope without an execution. */

@@ -7,11 +7,14 @@ import { test } from "node:test";
 import Stripe from "stripe";
 import {
   Client,
+  childKey,
   createFetch,
   type Execution,
   type FetchOptions,
   isFinal,
   NoResponseError,
+  NotNow,
+  newKey,
   Saga,
   uuidKey,
 } from "../src/index.js";
@@ -187,4 +190,83 @@ test("an own key under a grant that holds is logged only in a saga", async () =>
   const saga = new Saga("order", async (steps) => ({ status: await steps.step("charge", charge) }));
   await client.run("saga", null, async (execution) => (await saga.run(execution, null)).status);
   assert.match(logged.join(), /has a key of its own/);
+});
+
+/** It stores its answer to each key, and gives a new key the next of `answers`. */
+async function provider(answers: number[], marks: Record<string, string> = { "idempotent-replayed": "true" }) {
+  const stored = new Map<unknown, number>();
+  const { url, sends } = await service((res, nth) => {
+    const { key, body } = sends[nth] ?? assert.fail();
+    assert.equal(body, POST.body);
+    const isReplay = stored.has(key);
+    if (!isReplay) stored.set(key, answers.shift() ?? assert.fail("one key too many"));
+    res.writeHead(stored.get(key) ?? 0, isReplay ? marks : {}).end();
+  });
+  return { url, stored, sent: () => sends.map(({ key }) => `${key}`.replaceAll('"', "")) };
+}
+
+const jobs = new Client({ nodes: [(await startStore()).address], log() {} });
+
+/** Makes one more attempt of a job. */
+async function attempt<T>(key: string, work: () => Promise<T>): Promise<T | undefined> {
+  let result: T | undefined;
+  await jobs.consume(key, 1, async () => {
+    result = await work();
+    throw new NotNow();
+  });
+  return result;
+}
+
+test("a step takes a new key after a definite refusal", async () => {
+  for (const way of ["default", "named", "saga", "named in a saga"]) {
+    const [{ url, sent }, key, statuses] = [await provider([400, 404, 422, 201]), newKey(), [] as number[]];
+    const step = way.startsWith("named") ? "charge" : undefined;
+    const call = async () => statuses.push((await quick()(url, { ...POST, step })).status);
+    const saga = new Saga("order", (saga) => saga.step("pay", () => call().then(() => Promise.reject(new NotNow()))));
+    for (let left = 5; left > 0; left--) await (way.endsWith("saga") ? jobs.runSaga(key, saga, 1) : attempt(key, call));
+    assert.deepEqual(statuses, [400, 404, 422, 201, 201]);
+    const parent = way === "named in a saga" ? childKey(key, "pay") : key;
+    const name = step ?? (way === "saga" ? "pay" : `POST ${url}`);
+    const keys = ["", "#2", "#3", "#4"].map((suffix) => childKey(parent, name + suffix));
+    assert.deepEqual(
+      sent(),
+      [1, 2, 3, 4, 4].flatMap((length) => keys.slice(0, length)),
+    );
+  }
+});
+
+test("a step keeps its key after any other answer, and so does a call with a key of its own", async () => {
+  const replayed = { "idempotent-replayed": "true" };
+  const cases: [status: number, marks: Record<string, string>, key?: string][] = [
+    [500, replayed],
+    [402, replayed],
+    [400, { ...replayed, "idempotency-outcome": "unknown" }],
+    [400, {}],
+    [400, replayed, "own"],
+  ];
+  for (const [status, marks, key] of cases) {
+    const [{ url, stored }, job] = [await provider([status, 201], marks), newKey()];
+    for (let left = 2; left > 0; left--)
+      assert.equal((await attempt(job, () => quick()(url, { ...POST, key })))?.status, status);
+    assert.equal(stored.size, 1);
+  }
+});
+
+test("one attempt takes one new key, and a step has sixteen", async () => {
+  const [{ url, stored, sent }, key] = [await provider(Array(17).fill(400)), newKey()];
+  for (let number = 1; number <= 18; number++) {
+    await attempt(key, () => quick()(url, POST).then(() => quick()(url, POST)));
+    assert.deepEqual([stored.size, sent().at(-1)], [Math.min(number, 16), sent().at(-2)]);
+  }
+});
+
+test("neither a resend nor a concurrent call skips the key of an effect", async () => {
+  const [{ url, stored }, key] = [await provider([400, 201]), newKey()];
+  const init = { ...POST, step: "charge" };
+  const twice = async () => (await Promise.all([quick()(url, init), quick()(url, init)])).map(({ status }) => status);
+  assert.equal((await attempt(key, () => quick()(url, init)))?.status, 400);
+  assert.deepEqual(await attempt(key, twice), [201, 201]);
+  let sends = 0;
+  const unsteady = quick({ fetch: (...args) => (sends++ ? fetch(...args) : Promise.reject(new TypeError("lost"))) });
+  assert.deepEqual([(await attempt(key, () => unsteady(url, init)))?.status, stored.size], [201, 2]);
 });

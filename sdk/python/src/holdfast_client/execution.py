@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from ._core.grant import GrantState
+from ._http.step_keys import StepKeys
 from .keys import child_key, quote_key
 from .model import Checkpoint, Disposition, FencingToken
 
@@ -81,12 +82,16 @@ class Effects:
         received: The statuses with which other services have answered it.
         calls: Whether the call with each default key is in flight or has succeeded.
         has_receipt: `transact` has returned, so the receipt can decide the key after a failure.
+        is_lapse_implied: A failed `transact` has set the disposition `lapses`, and the application had set none.
+        step_keys: The keys of each step that it has called, by the first one. Empty in the first attempt.
         saga: How far its saga is, if one has begun.
     """
 
     received: set[int] = field(default_factory=set[int])
     calls: dict[str, bool] = field(default_factory=dict[str, bool])
     has_receipt: bool = False
+    is_lapse_implied: bool = False
+    step_keys: dict[str, StepKeys] = field(default_factory=dict[str, StepKeys])
     saga: Literal["running", "ended"] | None = None
 
 
@@ -100,6 +105,8 @@ class _StepScope:
 
     step: Step
     execution: Execution | None
+    parent: str | None
+    """The key of which that of the step is a child."""
     is_in_block: bool = True
     calls: dict[str, bool] = field(default_factory=dict[str, bool])
     """As in `Effects`, for the calls of this block."""
@@ -108,9 +115,15 @@ class _StepScope:
         return self.is_in_block or (self.execution is not None and not self.execution.is_finished)
 
 
+def parent_key(execution: Execution) -> str:
+    """Returns the key from which a step that begins now derives its own."""
+    outer = STEP.get()
+    return outer.step.key if outer else execution.key
+
+
 @contextlib.contextmanager
 def in_step(step: Step, execution: Execution | None) -> Generator[None]:
-    scope = _StepScope(step, execution)
+    scope = _StepScope(step, execution, execution and parent_key(execution))
     try:
         with bound(STEP, scope):
             yield
@@ -201,5 +214,4 @@ class Execution(GrantFacts):
             yield step
 
     def _step(self, name: str) -> Step:
-        outer = STEP.get()
-        return Step(name, child_key(outer.step.key if outer else self.key, name), self.fencing, self._tracing)
+        return Step(name, child_key(parent_key(self), name), self.fencing, self._tracing)

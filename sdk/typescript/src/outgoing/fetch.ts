@@ -9,6 +9,7 @@ import { after, sleep } from "../platform/timers.js";
 import { backoffMs, checkAtLeast, RetryBudget, type RetryOptions, retrySettings } from "../retry.js";
 import { retryDelayMs } from "./advice.js";
 import { setKeyOfError, withKeyOnAbort } from "./error-keys.js";
+import { stepKeysOf } from "./step-keys.js";
 import { type Sent, UnansweredRequests } from "./unanswered.js";
 
 export { isFinal } from "./advice.js";
@@ -135,9 +136,11 @@ export function createFetch(options: FetchOptions = {}): IdempotentFetch {
     const signal = given.signal ?? (typeof input === "object" && "signal" in input ? input.signal : undefined);
     const wantsKey = key !== undefined || step !== undefined || methods.includes(method);
     if (key === undefined) checkOwnKey(headers, url.host);
-    const hasDefaultName = wantsKey && key === undefined && step === undefined && !headers.has(KEY_HEADER);
+    const needsKey = wantsKey && key === undefined && !headers.has(KEY_HEADER);
     addHeaders(headers, wantsKey && { key, step, target }, scope);
-    const endCall = scope && hasDefaultName ? beginCall(scope, target, signal) : undefined;
+    const endCall = scope && needsKey && step === undefined ? beginCall(scope, target, signal) : undefined;
+    const stepKeys = needsKey ? stepKeysOf(scope, step, target) : undefined;
+    if (stepKeys) headers.set(KEY_HEADER, stepKeys.current);
     let response: Response | undefined;
     try {
       const body = await repeatableBody(request, given.body);
@@ -145,7 +148,13 @@ export function createFetch(options: FetchOptions = {}): IdempotentFetch {
         body !== undefined && (wantsKey || headers.has(KEY_HEADER) || IDEMPOTENT_METHODS.includes(method));
       const init = { ...given, headers, body: body === undefined ? request.body : body };
       const form = given.body instanceof FormData ? given.body : undefined;
-      response = await sendWithKey({ input, init, signal, host: url.host, isRepeatable }, request, wantsKey, form);
+      const call = { input, init, signal, host: url.host, isRepeatable };
+      response = await sendWithKey(call, request, wantsKey, form);
+      while (isRepeatable && stepKeys?.tryNext(headers.get(KEY_HEADER), response)) {
+        response.body?.cancel().catch(() => {});
+        headers.set(KEY_HEADER, stepKeys.current);
+        response = await sendWithKey(call, request, wantsKey, form);
+      }
       if (scope?.execution && response.status >= 400)
         scope.execution.receivedStatuses = new Set(scope.execution.receivedStatuses).add(response.status);
       return response;

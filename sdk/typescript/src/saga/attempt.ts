@@ -189,7 +189,7 @@ export class Attempt {
     // A process that was paused after its checkpoint starts nothing.
     if (execution.remainingMs === 0) throw new Error("the lease has expired");
     const step = { key: execution.child(name), fencing: execution.fencing, headers: execution.headersFor(name) };
-    const scope = { execution, stepKey: step.key, isInStep: true };
+    const scope = { execution, stepKey: step.key, stepName: name, isInStep: true };
     try {
       return checkFinished(await runInScope(scope, () => act(step)));
     } finally {

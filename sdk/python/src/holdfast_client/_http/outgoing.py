@@ -12,9 +12,10 @@ from .._core.retry import RetryBudget, RetryPolicy
 from .._core.runtime import PerProcess, log
 from .._lost_context import warn_if_lost
 from .._redaction import without_locals
-from ..execution import EXECUTION, STEP, Execution, effects_of
+from ..execution import EXECUTION, STEP, Execution, effects_of, parent_key
 from ..keys import InvalidKeyError, is_child_key, is_uuid_key
 from .key_advice import REPEATS_CALL
+from .step_keys import StepKeys
 from .unanswered import UNANSWERED, OpenKey, Sent
 
 _MAX_HOSTS = 1024
@@ -59,22 +60,26 @@ class Outgoing:
         _check_own_key(own_key, origin)
         execution, scope = EXECUTION.get(), STEP.get()
         execution = None if execution is None or execution.is_finished else execution
-        calls = None
+        calls = parent = None
+        step = name
         if scope and scope.is_running():
-            added, calls = scope.step.headers, scope.calls
+            added, calls, parent, step = scope.step.headers, scope.calls, scope.parent, scope.step.name
         elif execution:
-            added, calls = execution.propagate(name), effects_of(execution).calls
+            added, calls, parent = execution.propagate(name), effects_of(execution).calls, parent_key(execution)
         else:
             added = {}
         default_key = added.pop("idempotency-key", None)
         operation = Operation(
-            self, origin, execution, may_resend=describe is not None and (needs_key or own_key is not None)
+            self, origin, execution, headers, may_resend=describe is not None and (needs_key or own_key is not None)
         )
         if own_key is not None:
             operation.continue_with(own_key, calls)
         elif needs_key and default_key and calls is not None:
             operation.begin_step(default_key, calls, name)
-            added["idempotency-key"] = default_key
+            owner = scope.execution if scope and scope.is_running() else execution
+            if owner and parent and owner.attempt > 1:
+                operation.step_keys = effects_of(owner).step_keys.setdefault(default_key, StepKeys(parent, step))
+            added["idempotency-key"] = operation.step_keys.current if operation.step_keys else default_key
         elif needs_key:
             warn_if_lost("an outgoing call gets a random key")
             added["idempotency-key"] = operation.begin_alone(describe)
@@ -101,8 +106,18 @@ class Outgoing:
 class Operation:
     """The sends of one key. `after_error` and `after_response` return the pause before the next one, if any."""
 
-    def __init__(self, outgoing: Outgoing, origin: str, execution: Execution | None, *, may_resend: bool) -> None:
+    def __init__(
+        self,
+        outgoing: Outgoing,
+        origin: str,
+        execution: Execution | None,
+        headers: MutableMapping[str, str],
+        *,
+        may_resend: bool,
+    ) -> None:
         self.may_resend = may_resend
+        self.step_keys: StepKeys | None = None
+        self._headers = headers
         self._outgoing = outgoing
         self._origin = origin
         self._execution = execution
@@ -134,9 +149,11 @@ class Operation:
 
     def continue_with(self, key: str, calls: dict[str, bool] | None) -> None:
         """A redirect or a login sends a request again with its key. That send decides how the call has ended."""
-        self._key = key
+        steps = list(effects_of(self._execution).step_keys.values()) if self._execution else []
+        step_keys = next((each for each in steps if each.current == key), None)
+        self._key = key = step_keys.first if step_keys else key
         if calls is not None and calls.get(key) is False:
-            self._calls, calls[key] = calls, True
+            self._calls, self.step_keys, calls[key] = calls, step_keys, True
         elif unanswered := UNANSWERED.get():
             self._open = unanswered.take_key(key)
 
@@ -172,6 +189,10 @@ class Operation:
         return pause
 
     def after_response(self, status: int, headers: Mapping[str, str], unix_time: float) -> float | None:
+        keys = self.step_keys if self.may_resend else None
+        if keys and keys.try_next(self._headers["idempotency-key"], status, headers):
+            self._headers["idempotency-key"] = keys.current
+            return 0.0
         advice = headers.get("stripe-should-retry", "").lower()
         # A stored response is the same for every retry.
         is_stored = headers.get("idempotency-status") in ("executed", "replayed") or "idempotent-replayed" in headers
