@@ -113,10 +113,12 @@ def checkpoint(script: Json) -> Checkpoint | None:
 
 
 def decide(script: Json) -> None:
-    if script.get("throw"):
-        raise RuntimeError("the script raises")
     if execution := current_execution():
         execution.disposition = script.get("fate")
+    if script.get("not_now") == "own":
+        raise NotNow
+    if script.get("throw"):
+        raise RuntimeError("the script raises")
 
 
 def not_now(_execution: object) -> NoReturn:

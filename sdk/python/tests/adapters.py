@@ -48,6 +48,8 @@ class Script:
     has_task: bool = False
     fails_in: Literal["handler", "body", "task"] | None = None
     gate: threading.Event | None = None
+    work: Callable[[Any], object] | None = None
+    """The handler calls it with its execution."""
 
 
 @dataclass
@@ -123,6 +125,8 @@ class Service:
         self.bodies.append(body)
         assert self.script.gate is None or self.script.gate.wait(LIMIT)
         _INNER.set(self._request)
+        if self.script.work:
+            self.script.work(current_execution())
         self._run("handler", body)
         return self.script
 

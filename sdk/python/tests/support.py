@@ -82,20 +82,31 @@ def background(command: list[str], log: Path, **options: Any) -> Generator[subpr
 
 
 @contextlib.contextmanager
-def holdfast(folder: Path, *arguments: str) -> Generator[str]:
-    """Runs `holdfast` until it serves, and returns the first address that it prints."""
-    log = folder / "holdfast.log"
-    with background(
-        [os.environ["HOLDFAST_BIN"], *arguments], log, env={**os.environ, "TMPDIR": str(folder)}
-    ) as process:
+def holdfast(folder: Path, *arguments: str, ahead: str | None = None) -> Generator[str]:
+    """Runs `holdfast` until it serves, and returns the first address that it prints. Its clock may be `ahead`."""
+    log, clock = folder / "holdfast.log", ["faketime", "-f", ahead] if ahead else []
+    environment = {**os.environ, "TMPDIR": str(folder), "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    with background([*clock, os.environ["HOLDFAST_BIN"], *arguments], log, env=environment) as process:
         eventually(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None)
         assert process.poll() is None, log.read_text()
         yield re.findall(r"127\.0\.0\.1:\d+", log.read_text())[0]
 
 
-def dev(folder: Path, *flags: str) -> contextlib.AbstractContextManager[str]:
+def dev(folder: Path, *flags: str, ahead: str | None = None) -> contextlib.AbstractContextManager[str]:
     ports = ("--listen", "127.0.0.1:0", "--health-listen", "127.0.0.1:0")
-    return holdfast(folder, "dev", *ports, "--data-dir", str(folder / "data"), *flags)
+    return holdfast(folder, "dev", *ports, "--data-dir", str(folder / "data"), *flags, ahead=ahead)
+
+
+def ctl(store: str, *arguments: str) -> None:
+    command = [os.environ["HOLDFAST_BIN"], "ctl", "--address", f"http://{store}", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def resolve_all(client: Client) -> None:
+    """Records for each held key that it was not executed."""
+    for held in client.list_keys(state="outcome_unknown"):
+        assert client.resolve_not_executed(granted(client.claim(held.key, "test")), "test", "test")
 
 
 @dataclass(frozen=True)
@@ -146,6 +157,20 @@ def forward(store: str, received: Received) -> Response | None:
         connection.request(received.method, received.target, received.body, dict(received.headers))
         response = connection.getresponse()
         return response.status, {name.lower(): value for name, value in response.getheaders()}, response.read()
+
+
+@contextlib.contextmanager
+def recording(store: str, refused: str = "") -> Generator[tuple[str, list[Received]]]:
+    """A proxy without sessions. Returns its address, and the POSTs that it gets. It lacks the path `refused`."""
+    calls: list[Received] = []
+
+    def respond(received: Received) -> Response | None:
+        if received.method == "POST":
+            calls.append(received)
+        return (404, {}, b"") if received.target in ("/v1/session", refused) else forward(store, received)
+
+    with server(respond) as address:
+        yield address, calls
 
 
 class Blocking:

@@ -19,7 +19,7 @@ import celery
 import pytest
 import redis
 from celery.exceptions import Reject
-from support import LIMIT, PACKAGE, background, eventually, example, free_port, granted
+from support import LIMIT, PACKAGE, background, eventually, example, free_port, resolve_all
 
 from holdfast_client import Client, Digest, Envelope, HoldfastError, NotExecutedError, NotNow, current_execution
 from holdfast_client.celery import idempotent_task
@@ -142,8 +142,7 @@ def test_a_task_that_throws_or_is_killed_runs_after_the_verdict(
     with background(command, tmp_path / "worker.log"):
         names = {queue.send("fails", "held"), queue.send("crash", "held"), queue.send("slow", "limited")}
         eventually(lambda: len(list(client.list_keys(state="outcome_unknown"))) == len(names))
-        for held in client.list_keys():
-            assert client.resolve_not_executed(granted(client.claim(held.key, "test")), "test", "test")
+        resolve_all(client)
         queue.wait(names, "SUCCESS")
     assert queue.seen("FAILURE") == set()
     assert {queue.redis.get(f"runs:{name}") for name in names} == {b"2"}

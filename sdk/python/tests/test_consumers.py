@@ -3,20 +3,28 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 
 import asyncio
+import contextlib
+import itertools
 import json
+import re
+import signal
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
 import boto3
+import celery
+import httpx
 import pytest
 from moto.server import ThreadedMotoServer
-from support import LIMIT, REQUEST, eventually, example, free_port, granted, state_of
+from support import GUIDES, LIMIT, REQUEST, eventually, example, free_port, granted, recording, resolve_all, state_of
 
 import holdfast_client as hf
 from holdfast_client import AsyncClient, Client, Envelope, Execution, Request
 from holdfast_client._core import jobs
+from holdfast_client.celery import idempotent_task
 from holdfast_client.testing import dev_store
 
 
@@ -221,6 +229,109 @@ def test_the_example_for_sqs(sqs: Any, client: Client, store: str) -> None:
     sqs.send_message(QueueUrl=queue, MessageBody='{"id": 3}')
     poll(client, sqs, queue, dead, raising(OSError()))
     assert (length(queue), length(dead)) == (0, 7)
+
+
+def move_messages(sqs: Any, source_arn: str, destination_arn: str | None) -> None:
+    """Stands in for `StartMessageMoveTask`, which moto lacks, with the conditions that AWS documents."""
+
+    def attributes(url: str) -> dict[str, str]:
+        return sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
+
+    urls = {attributes(url)["QueueArn"]: url for url in sqs.list_queues()["QueueUrls"]}
+    policies = [json.loads(attributes(url).get("RedrivePolicy", "{}")) for url in urls.values()]
+    assert source_arn in [policy.get("deadLetterTargetArn") for policy in policies], (
+        "the source is no dead-letter queue"
+    )
+    # A message that was sent to a dead-letter queue has no source queue to return to.
+    assert destination_arn, "CouldNotDetermineMessageSource"
+    for message in sqs.receive_message(QueueUrl=urls[source_arn], MaxNumberOfMessages=10)["Messages"]:
+        sqs.send_message(QueueUrl=urls[destination_arn], MessageBody=message["Body"])
+        sqs.delete_message(QueueUrl=urls[source_arn], ReceiptHandle=message["ReceiptHandle"])
+
+
+def test_the_guide_brings_dead_letters_of_sqs_back_after_the_verdict(sqs: Any, client: Client, store: str) -> None:
+    poll, paid = example("../consumers.md", "sqs_consumer.py", store)["poll"], list[int]()
+    [command] = re.findall("`aws sqs start-message-move-task (.*?)`", (GUIDES / "../consumers.md").read_text())
+    arns = {name: f"arn:aws:sqs:us-east-1:123456789012:{name}" for name in ("DEAD_LETTERS_ARN", "QUEUE_ARN")}
+    flags = {flag: arns[name] for flag, name in itertools.batched(command.split(), 2, strict=True)}
+    policy = json.dumps({"deadLetterTargetArn": arns["DEAD_LETTERS_ARN"], "maxReceiveCount": 1000})
+    dead = sqs.create_queue(QueueName="DEAD_LETTERS_ARN")["QueueUrl"]
+    queue = sqs.create_queue(QueueName="QUEUE_ARN", Attributes={"RedrivePolicy": policy})["QueueUrl"]
+
+    def pay(order: Any, _execution: Execution) -> Envelope:
+        paid.append(order["id"])
+        return Envelope(204)
+
+    def fail(_order: object, execution: Execution) -> Envelope:
+        granted_lease = {"tenant": execution.tenant, "key": execution.key, "token": execution.token, "lease_ms": 50}
+        httpx.post(f"http://{store}/v1/extend", json=granted_lease, trust_env=False).raise_for_status()
+        eventually(lambda: state_of(client, execution.key) == "outcome_unknown")
+        raise OSError
+
+    def redrive(count: int) -> None:
+        move_messages(sqs, flags["--source-arn"], flags.get("--destination-arn"))
+        for _ in range(count):
+            poll(client, sqs, queue, dead, pay)
+
+    for order in (1, 2, 3):
+        sqs.send_message(QueueUrl=queue, MessageBody=json.dumps({"id": order}))
+        poll(client, sqs, queue, dead, fail)
+    granted(client.claim("pay:1", "test")).complete(Envelope(204))
+    assert client.resolve_not_executed(granted(client.claim("pay:2", "test")), "test", "test")
+    redrive(3)
+    assert paid == [2]
+    resolve_all(client)
+    redrive(1)
+    assert paid == [2, 3]
+    assert not any(sqs.receive_message(QueueUrl=url).get("Messages") for url in (queue, dead))
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_stop_of_the_consumer_of_sqs_holds_no_key(sqs: Any, client: Client, store: str, number: int) -> None:
+    work = example("../consumers.md", "sqs_consumer.py", store)["work"]
+    queue, dead = (sqs.create_queue(QueueName=f"{name}{number}")["QueueUrl"] for name in "qd")
+    sqs.send_message_batch(QueueUrl=queue, Entries=[{"Id": n, "MessageBody": f'{{"id": {n}}}'} for n in "12345"])
+
+    def pay(order: Any, _execution: Execution) -> Envelope:
+        if order["id"] == 3:
+            signal.raise_signal(number)
+        return Envelope(204)
+
+    with contextlib.ExitStack() as handlers:
+        for each in (signal.SIGINT, signal.SIGTERM):
+            handlers.callback(
+                signal.signal, each, signal.signal(each, lambda *_: pytest.fail("the consumer is killed"))
+            )
+        work(client, sqs, queue, dead, pay)
+    assert [key.state for key in client.list_keys()] == ["completed"] * 3
+
+
+def test_only_the_message_of_a_queue_is_a_job(store: str, client: Client) -> None:
+    def ship(order: str) -> str:
+        return order
+
+    with recording(store) as (proxy, calls), Client(proxy, tenant=client.tenant) as own:
+        own.consume("message", REQUEST, lambda _: own.consume("nested", REQUEST, flag).envelope or Envelope(500))
+        own.run("run", REQUEST, flag)
+        app: Any = celery.Celery(broker="memory://", set_as_current=False)
+        task = app.task(name="task", base=idempotent_task(own, key=str), shared=False)(ship)
+        task("direct")
+        task.apply(["eager"]).get()
+        task.push_request(called_directly=False)
+        task("sent")
+    reserves = [json.loads(call.body) for call in calls if call.target == "/v1/reserve"]
+    assert len(reserves) == 6
+    jobs = {each["key"]: (each["kind"], len(each["worker"])) for each in reserves if {"kind", "worker"} & each.keys()}
+    assert jobs == {"message": ("job", 16), "task:sent": ("job", 16)}
+
+
+def test_a_paused_worker_waits_before_it_returns_a_message(either: Client) -> None:
+    held = [brief(either.consume(f"k{number}", REQUEST, raising(OSError()))) for number in range(5)]
+    started, decision = time.monotonic(), either.consume("next", REQUEST, flag)
+    assert (held, brief(decision)) == (["dead_letter handler_failed"] * 5, "later limited")
+    assert time.monotonic() - started >= 1
+    assert either.run("request", REQUEST, flag).status == "executed"
+    eventually(lambda: either.consume("next", REQUEST, flag).reason == "executed")
 
 
 def test_not_now_releases_only_its_own_key(client: Client) -> None:

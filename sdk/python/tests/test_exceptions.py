@@ -7,7 +7,8 @@ import contextlib
 import email.message
 import json
 import urllib.error
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 import botocore.exceptions
 import fastapi
@@ -19,9 +20,20 @@ import stripe
 import werkzeug.exceptions
 import werkzeug.test
 from adapters import ADAPTERS, Script, Service, serve_asgi
-from support import state_of
+from support import REQUEST, state_of
 
-from holdfast_client import AsyncClient, Client, RetryPolicy, Rules, asgi, current_execution, wsgi
+from holdfast_client import (
+    AsyncClient,
+    Client,
+    Execution,
+    NotNow,
+    RetryPolicy,
+    Rules,
+    UnverifiedWebhook,
+    asgi,
+    current_execution,
+    wsgi,
+)
 from holdfast_client._http.exceptions import received_statuses
 from holdfast_client.flask import protect
 from holdfast_client.httpx import IdempotentTransport
@@ -76,6 +88,70 @@ def test_an_exception_is_stored_as_a_failure(adapter: str, store: str, client: C
 def test_no_exception_is_stored_under_other_rules(adapter: str, rules: Any, store: str, client: Client) -> None:
     Service(adapter, store, client, rules=Rules(**rules)).post(Script(fails_in="handler"))
     assert state_of(client, "k") == "held"
+
+
+def raising(error: Exception, disposition: Any = None) -> Callable[[Execution], NoReturn]:
+    def work(execution: Execution) -> NoReturn:
+        execution.disposition = disposition
+        raise error
+
+    return work
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("webhook", [None, UnverifiedWebhook("shop", header="idempotency-key")])
+def test_a_handler_that_did_nothing_runs_again(adapter: str, webhook: Any, store: str, client: Client) -> None:
+    service = Service(adapter, store, client, webhook=webhook, rules=Rules(wait=0))
+    later = service.post(Script(work=raising(NotNow(6.5))))
+    assert (later.status, later.header("retry-after"), later.error) == (503, "7", None)
+    assert later.header("idempotency-status") == "released"
+    assert service.post(Script(work=raising(OSError(), "released"))).status == 500
+    assert service.post(Script()).status == 201
+    assert [each and each.possible_duplicate for each in service.executions] == [False] * 3
+    assert service.verdicts == ["released", "died", "executed"]
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_no_other_exception_releases_the_key(adapter: str, store: str, client: Client) -> None:
+    service = Service(adapter, store, client, rules=Rules(on_failure="lapse"))
+    cases: dict[str, tuple[Callable[[Any], object], str]] = {
+        "inner": (lambda _: client.run("mail", REQUEST, raising(NotNow())), "held"),
+        "lapses": (raising(NotNow(), "lapses"), "held"),
+        "stored": (raising(OSError(), "stored"), "completed"),
+    }
+    for key, (work, state) in cases.items():
+        assert (service.post(Script(work=work), key).status, state_of(client, key)) == (500, state)
+
+
+@pytest.mark.parametrize("framework", ["flask", "fastapi", "around fastapi"])
+@pytest.mark.parametrize(("handled", "status"), [(None, 503), (500, 503), (409, 409)])
+def test_not_now_passes_error_handlers(
+    client: Client, store: str, framework: str, handled: int | None, status: int
+) -> None:
+    def postpone() -> str:
+        raise NotNow
+
+    def answer(*_: object) -> Any:
+        return (flask.Response if framework == "flask" else fastapi.Response)(b"sorry", handled or 0)
+
+    app: Any = flask.Flask(__name__) if framework == "flask" else fastapi.FastAPI()
+    app.post("/")(postpone)
+    if handled:
+        (app.register_error_handler if framework == "flask" else app.add_exception_handler)(NotNow, answer)
+    if framework == "flask":
+        protect(app, client)
+        assert app.test_client().post("/", headers=KEY).status_code == status
+    else:
+        own = AsyncClient(store, tenant=client.tenant)
+        if framework == "fastapi":
+            app.add_middleware(asgi.IdempotencyMiddleware, client=own)
+        else:
+            app = asgi.IdempotencyMiddleware(app, own)
+        response = asyncio.run(serve_asgi(app, "/", KEY, b""))
+        assert (response.status, response.error) == (status, None)
+    assert state_of(client, "k") == "released"
 
 
 @pytest.mark.parametrize("framework", ["starlette", "werkzeug"])

@@ -26,6 +26,12 @@ type KeyFunction = Callable[..., KeyPart | tuple[KeyPart, ...]]
 
 # The ways to write one call that are compared after a mismatch: all of them for up to ten defaults.
 _MAX_SPELLINGS = 1024
+_DURATIONS = {
+    "lease": int | float | None,
+    "retention": int | float | None,
+    "wait": int | float,
+    "work_limit": int | float,
+}
 _NEW_PAYLOAD = "With another payload, retries of earlier calls get a mismatch"
 # Names may be made at run time. Those beyond this number are not checked.
 _MAX_CHECKED_NAMES = 4096
@@ -53,6 +59,10 @@ def check_options(key: object, payload: object, options: RunOptions) -> None:
         raise TypeError('key and payload are functions of the arguments: write key=lambda order: order["id"]')
     if unknown := options.keys() - RunOptions.__optional_keys__:
         raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(RunOptions.__optional_keys__)}")
+    # A queue would fail each of its messages for such an option, and delete them.
+    for name, value in options.items():
+        if name in _DURATIONS and not isinstance(value, _DURATIONS[name]):
+            raise TypeError(f"{name} is a {type(value).__name__}: pass a number of seconds")
     NamedErrors(options.get("release_for", ()), options.get("lapse_for", ()))
 
 

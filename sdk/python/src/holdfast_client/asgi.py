@@ -3,8 +3,9 @@
 import asyncio
 import contextlib
 import contextvars
+import traceback
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Unpack
+from typing import Any, NoReturn, Unpack
 
 from ._base import STOP_TIMEOUT, store_of
 from ._http.admission import Head
@@ -52,13 +53,21 @@ class IdempotencyMiddleware:
         endpoint: str | Callable[[Scope], str | None] | None = None,
         **options: Unpack[Options],
     ) -> None:
-        if not isinstance(client, AsyncClient):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TypeError(f"ASGI middleware needs an AsyncClient, and got {type(client).__name__}")
         self.app = app
-        self._runtime = store_of(client).runtime
-        self._engine = Engine(store_of(client), client.tenant if tenant is None else tenant, endpoint, options)
+        self._wrong_option: Exception | None = None
+        try:
+            if not isinstance(client, AsyncClient):  # pyright: ignore[reportUnnecessaryIsInstance]
+                raise TypeError(f"ASGI middleware needs an AsyncClient, and got {type(client).__name__}")
+            self._runtime = store_of(client).runtime
+            self._engine = Engine(store_of(client), client.tenant if tenant is None else tenant, endpoint, options)
+        except (TypeError, ValueError) as error:
+            if not _is_built_by_starlette():
+                raise
+            self._wrong_option = error
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._wrong_option:
+            await _fail_start(self._wrong_option, scope, receive, send)
         with in_request():
             return await self._handle(scope, receive, send)
 
@@ -149,8 +158,10 @@ class IdempotencyMiddleware:
                 await self.app(scope, incoming.receive, outgoing.send)
             except BaseException as error:
                 await outgoing.close(error)
-                raise
-            await outgoing.close(None)
+                if error is not attempt.not_now:
+                    raise
+            else:
+                await outgoing.close(None)
 
     async def _observe(self, admitted: Admitted, scope: Scope, receive: Receive, send: Send) -> None:
         shadow = Shadow(admitted)
@@ -164,6 +175,21 @@ class IdempotencyMiddleware:
             await self.app(scope, _watched(scope, admitted.head, receive, shadow.receive), send_observed)
         finally:
             shadow.finish(None)
+
+
+def _is_built_by_starlette() -> bool:
+    """Starlette builds its middleware in its first call, which is that of the lifespan.
+
+    Servers take an exception there for an application without a lifespan, start, and answer every request with 500.
+    """
+    return any(frame.f_code.co_name == "build_middleware_stack" for frame, _ in traceback.walk_stack(None))
+
+
+async def _fail_start(error: Exception, scope: Scope, receive: Receive, send: Send) -> NoReturn:
+    if scope["type"] == "lifespan":
+        await receive()
+        await send({"type": "lifespan.startup.failed", "message": f"the idempotency middleware is not valid: {error}"})
+    raise error.with_traceback(None)
 
 
 def _watched(scope: Scope, head: Head, receive: Receive, on_data: Callable[[bytes, bool], object]) -> Receive:

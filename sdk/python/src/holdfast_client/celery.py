@@ -19,7 +19,7 @@ from celery.exceptions import Ignore, OperationalError, Reject, Retry, SoftTimeL
 from kombu.entity import Queue
 from kombu.utils import json
 
-from ._core import jobs
+from ._core import consumer, jobs
 from ._core.runtime import log
 from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
 from ._http.envelopes import header
@@ -159,7 +159,8 @@ class _Protection:
         effect = functools.partial(attempt.execute, lambda: run(*args, **kwargs))
         message = _Message.of(task) if has_message else None
         try:
-            decision = self.client.consume(key, digest, effect, **options)
+            with bound(consumer.HAS_MESSAGE, has_message):
+                decision = self.client.consume(key, digest, effect, **options)
         except SoftTimeLimitExceeded as error:
             # The time has passed in a wait for the store, so the task has not begun.
             decision = Decision("later", "store_failed", _MIN_PAUSE, error=error)
@@ -213,7 +214,8 @@ class _Message:
             log.warning(
                 "a task is delayed: task=%r reason=%s error=%s", self.task.name, decision.reason, decision.error
             )
-        countdown = min(decision.delay, _MAX_COUNTDOWN)
+        # The store may have paused only this worker, which would hoard the messages with a long countdown.
+        countdown = _MIN_PAUSE if consumer.is_pause(decision.error) else min(decision.delay, _MAX_COUNTDOWN)
         self._publish_again(countdown, decision.error or NotNow(countdown), {})
 
     def wait_for_verdict(self, error: Exception, *, is_new: bool) -> NoReturn:

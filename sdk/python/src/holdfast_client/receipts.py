@@ -366,6 +366,7 @@ async def _with_receipt(
         response = receipt or await session.with_lock(row, table.ENTER, execute)
     except BaseException as error:
         # The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
+        effects_of(execution).is_lapse_implied = execution.disposition is None and not has_ended
         if has_ended or execution.disposition != "released":
             execution.disposition = "lapses"
         if has_ended:

@@ -120,6 +120,8 @@ class IdempotencyMiddleware:
             result = binding.run(self.app, environ, held.start)
         except Exception:
             recorder.note_exception()
+            if answer := run_blocking(recorder.answer_not_now()):
+                return _respond(answer.response, start)
             raise
         pump = ResponsePump(recorder, held.chunks(result), binding)
         if close := getattr(result, "close", None):
@@ -129,6 +131,8 @@ class IdempotencyMiddleware:
         try:
             pump.begin()
         except Exception as error:
+            if answer := run_blocking(recorder.answer_not_now()):
+                return _respond(answer.response, start)
             if held.status:
                 attempt.break_off()
                 start(held.status, list(attempt.marks.apply(held.headers, "unknown")))

@@ -80,6 +80,8 @@ class Call:
     """Lists and watches stay in their region, because no other knows their cursors and positions."""
     is_background: bool = False
     """No request waits for it, so its failures do not turn other calls from a node."""
+    is_single: bool = False
+    """It goes into no session, because those of older nodes lack its method."""
     trail: Trail | None = None
     """It is the Reserve of a request that fails open."""
 
@@ -384,7 +386,7 @@ class Caller:
         if call.etag:
             headers.append(("if-none-match", call.etag))
         # A send that waits for another attempt must not keep that attempt's completion from its place.
-        key = None if wait else call.key
+        key = None if wait or call.is_single else call.key
         if call.body is None:
             # An invalid name is an error of the path, which a session would report differently.
             if key and not all(type(name) is str and 0 < len(name) <= _MAX_NAME for name in key):

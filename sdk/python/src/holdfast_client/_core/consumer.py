@@ -1,9 +1,11 @@
 """What a consumer does with a message, for each way in which a job can end."""
 
+from contextvars import ContextVar
+
 from .. import model
 from .._http.rules import MAX_BODY_BYTES
 from ..errors import GrantExpiredError, NotExecutedError, NotNow, StoreError
-from ..execution import Execution
+from ..execution import EXECUTION, Execution
 from ..keys import InvalidKeyError, parse_key
 from ..model import Decision, Envelope, Reason
 from . import jobs
@@ -15,6 +17,11 @@ _MIN_DELAY = 1.0
 _OPERATOR_DELAY = 30.0
 # Every delivery of the message gets them. The store's `key-invalid` for a valid key shows a cluster that is too old.
 _MESSAGE_ERRORS = ("body-too-large", "request-not-comparable")
+# A paused worker is refused at once. Without this wait it would take and postpone the backlog of the healthy ones.
+_PAUSED_WAIT = 1.0
+
+HAS_MESSAGE = ContextVar("holdfast_has_message", default=True)
+"""An adapter clears it for a task that is called like a function, which no queue delivers again."""
 
 
 async def consume(
@@ -26,6 +33,10 @@ async def consume(
         begun.append(execution)
         return await handler(execution)
 
+    # Within another execution a stranger may cause the failures that pause an endpoint.
+    outer = EXECUTION.get()
+    if HAS_MESSAGE.get() and (outer is None or outer.is_finished):
+        reservation.kind = "job"
     try:
         parse_key(reservation.key or "")
         _check_size(reservation.request)
@@ -35,10 +46,20 @@ async def consume(
         return _unfinished(begun[0], reason, error.retry_after, error)
     except Exception as error:
         # What a handler raises says nothing about its own key, not even the error of a job within it.
-        return _unfinished(begun[0], "handler_failed", _MIN_DELAY, error) if begun else _before_handler(error)
+        if begun:
+            return _unfinished(begun[0], "handler_failed", _MIN_DELAY, error)
+        if is_pause(error):
+            await store.runtime.sleep(_PAUSED_WAIT)
+        return _before_handler(error)
     if result.status == "released" or result.status == "unknown":
         return _unfinished(begun[0], "not_now" if result.status == "released" else "outcome_unknown", _MIN_DELAY, None)
     return Decision("acknowledge", result.status, envelope=result.envelope, error=result.error)
+
+
+def is_pause(error: Exception | None) -> bool:
+    """Whether the store has paused this worker or its endpoint, because their attempts keep ending as held."""
+    outcome = error.outcome if isinstance(error, NotExecutedError) else None
+    return isinstance(outcome, model.Limited) and outcome.limit == "paused"
 
 
 def _unfinished(execution: Execution, reason: Reason, delay: float, error: Exception | None) -> Decision:

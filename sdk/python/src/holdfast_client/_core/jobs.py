@@ -145,6 +145,11 @@ def spent(error: NotNow) -> NotNow:
     return error
 
 
+def is_spent(error: NotNow, started_ns: int) -> bool:
+    """Whether a `NotNow` has released another key since `started_ns`, a time of `time.perf_counter_ns`."""
+    return getattr(error, _RELEASED_AT, 0) >= started_ns
+
+
 async def _run(
     store: Store, reservation: Reservation, effect: Effect, retention: float | None, work_limit: float
 ) -> Result:
@@ -184,7 +189,7 @@ async def _execute(
     except BaseException as error:
         # Unless the effect says otherwise, it is unknown what was executed: the lease expires, and the policy decides.
         keep_alive.stop()
-        if isinstance(error, NotNow) and getattr(error, _RELEASED_AT, 0) >= started_ns:
+        if isinstance(error, NotNow) and is_spent(error, started_ns):
             expect_retry(execution)
         elif isinstance(error, NotNow):
             spent(error)

@@ -3,6 +3,7 @@
 import os
 import time
 from dataclasses import dataclass, replace
+from typing import Any, Literal
 from urllib.parse import quote, urlencode
 
 from .. import keys, model
@@ -18,7 +19,11 @@ from .trail import Trail
 from .view import parse_epoch
 from .withdrawals import Withdrawals
 
+type WorkKind = Literal["job", "signed_webhook", "unverified_webhook"]
+
 _NONCE_BYTES = 16
+# The name under which the store pauses this process, if its attempts keep ending as held.
+_WORKER = PerProcess(lambda: os.urandom(8).hex())
 
 
 @dataclass(slots=True)
@@ -39,6 +44,8 @@ class Reservation:
     """The digest of the credentials and the host name of a request. The key belongs to it, unless it is `shared`."""
     shared: bool = False
     correlation_id: str | None = None
+    kind: WorkKind | None = None
+    """Set if a queue or a sender delivers the work again after a refusal."""
 
 
 @dataclass(slots=True)
@@ -75,22 +82,10 @@ class Store:
     ) -> Reserved:
         """Reserves a key for a caller that is not cancelled. One that fails open passes a `trail`, for the gate."""
         tenant, key = reservation.tenant, reservation.key
-        fields = {
-            "tenant": tenant,
-            "key": key,
-            "endpoint": reservation.endpoint,
-            "nonce": os.urandom(_NONCE_BYTES).hex(),
-            "client_version": reservation.client_version or self.caller.settings.client_version or None,
-            "lease_ms": None if reservation.lease is None else wire.millis(reservation.lease),
-            "repeatable": reservation.repeatable or None,
-            "caller": reservation.caller and reservation.caller.hex(),
-            "shared": reservation.shared or None,
-            "correlation_id": reservation.correlation_id,
-        }
         call = Call(
             "/v1/reserve",
             # In a variable, the caller's headers would be in error reports.
-            wire.encode_fingerprint(reservation.request) | fields,
+            self._members(reservation),
             (tenant, key),
             reservation.wait,
             deadline,
@@ -112,6 +107,14 @@ class Store:
             # An outcome such as in_doubt says nothing about an earlier send that was lost.
             self._withdrawals.get().add(tenant, key, call)
         return Reserved(outcome, answer.reply.headers.get("holdfast-epoch"), answer.earlier_were_definite)
+
+    async def keep(self, reservation: Reservation, delivery: model.Request, deadline: float) -> bool:
+        """Reports a delivery that has not completed its key. Returns whether the store has taken its event over."""
+        reserve = {name: value for name, value in self._members(reservation).items() if value is not None}
+        body = {"reserve": reserve, "delivery": wire.encode_request(delivery)}
+        key = (reservation.tenant, reservation.key)
+        call = Call("/v1/keep", body, key, deadline=deadline, is_background=True, is_single=True)
+        return (await self.caller.call(call, wire.is_acknowledged)).value
 
     async def begin(self, reservation: Reservation) -> tuple[str, Reserved | StoreError]:
         """Reserves a new tagged key. One that is in doubt, though certainly never granted, gets the newer epoch."""
@@ -215,6 +218,23 @@ class Store:
     async def close_conflict(self, conflict_id: str, worker: str, reason: str, *, compensated: bool) -> None:
         body = {"id": conflict_id, "worker": worker, "reason": reason, "compensated": compensated}
         await self.caller.call(Call("/v1/conflicts/close", body), dict)
+
+    def _members(self, reservation: Reservation) -> dict[str, Any]:
+        return wire.encode_fingerprint(reservation.request) | {
+            "tenant": reservation.tenant,
+            "key": reservation.key,
+            "endpoint": reservation.endpoint,
+            "nonce": os.urandom(_NONCE_BYTES).hex(),
+            "client_version": reservation.client_version or self.caller.settings.client_version or None,
+            "lease_ms": None if reservation.lease is None else wire.millis(reservation.lease),
+            "repeatable": reservation.repeatable or None,
+            "caller": reservation.caller and reservation.caller.hex(),
+            "shared": reservation.shared or None,
+            "correlation_id": reservation.correlation_id,
+            "kind": reservation.kind,
+            # Strangers can make an unverified webhook fail, and must not pause it.
+            "worker": _WORKER.get() if reservation.kind in ("job", "signed_webhook") else None,
+        }
 
     async def _trace(self, call: Call, trail: Trail) -> Answer[wire.Granted | model.Replay | model.NotGranted]:
         reserves = self.caller.looks.reserves

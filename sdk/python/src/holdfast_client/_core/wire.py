@@ -67,8 +67,12 @@ def to_json(call: Json) -> bytes:
 def encode_fingerprint(request: model.Request | model.Digest) -> dict[str, Any]:
     if isinstance(request, model.Digest):
         return {"fingerprint": request.value.hex()}
+    return {"request": encode_request(request)}
+
+
+def encode_request(request: model.Request) -> Json:
     fields = {"method": request.method, "path": request.path, "headers": list(request.headers)}
-    return {"request": fields | {"body_base64": _base64(request.body)} | ({"partial": True} if request.partial else {})}
+    return fields | {"body_base64": _base64(request.body)} | ({"partial": True} if request.partial else {})
 
 
 def encode_envelope(envelope: model.Envelope) -> Json:
@@ -186,6 +190,10 @@ def is_current(answer: Json) -> bool:
 def released(answer: Json) -> tuple[bool, bool]:
     """Returns whether the grant is released, and whether another one is in progress."""
     return is_current(answer), answer.get("state") == "held"
+
+
+def is_acknowledged(answer: Json) -> bool:
+    return answer["acknowledge"] is True
 
 
 def extended_lease(answer: Json) -> float | None:

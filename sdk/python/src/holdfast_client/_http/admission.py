@@ -19,6 +19,7 @@ _ID_HEADERS = frozenset({"correlation-id", "x-correlation-id", "x-request-id", "
 _MAX_ID_LENGTH = 128
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _FIRST_SENT = "repeatability-first-sent"
+_SIGNATURE_WORDS = frozenset({"signature", "sig", "hmac"})
 _MAX_AHEAD = 86_400
 _KEY_LINE = re.compile(r'(?:^|,)\s*("(?:[^"\\]|\\.)*"(?=\s*(?:,|$))|[^,]*)')
 _FIXDATE = re.compile(r"(\w{3}, \d\d \w{3} \d{4} \d\d:\d\d):([0-5]\d|60) GMT", re.ASCII)
@@ -111,6 +112,18 @@ def described_headers(headers: Headers, selected: Collection[str] | None) -> Hea
         lines = [line for line in lines if callers.kind(line[0]) != "secret" or line[0] in selected]
     if not _fits(lines) and selected is not None:
         lines = [line for line in lines if line[0] in selected or line[0] in ("content-type", "content-encoding")]
+    return lines if _fits(lines) else None
+
+
+def kept_headers(headers: Headers, id_header: str | None) -> Headers | None:
+    """Returns the headers that the receiver of a webhook needs; `None` if they exceed the limits of a node."""
+
+    def is_kept(name: str) -> bool:
+        if callers.kind(name) == "secret":
+            return not _SIGNATURE_WORDS.isdisjoint(re.split("[-_]", name))
+        return not is_never_stored(name)
+
+    lines = [line for line in headers if line[0] == id_header or is_kept(line[0])]
     return lines if _fits(lines) else None
 
 

@@ -106,6 +106,7 @@ class Outgoing:
                 has_failed = error is not None and not self._caller.has_caused(error)
                 if has_failed and isinstance(error, Exception):
                     self._recorder.note_exception()
+                    await self._open(await self._recorder.answer_not_now())
                 if has_failed and self._last and self._may_be_broken:
                     await self._open(await self._recorder.end())
                 await self._write_last()

@@ -1,16 +1,20 @@
 """A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse."""
 
 import hashlib
+import math
+import time
 from dataclasses import replace
 
+from .._core import jobs
 from .._core.completion import ENVELOPE_REFUSALS, Completion, Recorded
 from .._core.grant import GrantState, KeepAlive
 from .._core.runtime import log
 from .._core.store import Reservation
-from ..errors import StoreError
+from ..errors import NotNow, StoreError
 from ..execution import TRACING_HEADERS, Execution, effects_of
 from ..model import Envelope, Headers, Replay
 from . import cookies, exceptions, grpc_web, problems, redirects
+from .delivery import Delivery
 from .engine import PASSED, Admitted
 from .envelopes import (
     REQUEST_SHA256,
@@ -63,6 +67,7 @@ class Attempt:
         grant: GrantState,
         marks: Marks,
         upload: Upload,
+        delivery: Delivery | None,
         *,
         is_partial: bool,
     ) -> None:
@@ -75,6 +80,10 @@ class Attempt:
         """The response that an exception stands for."""
         self.has_error_page = False
         """A 500 is the framework's page for an unhandled exception. It may show a traceback, and is not stored."""
+        self.not_now: NotNow | None = None
+        """With this exception the application has stated that it did nothing. That of an inner job does not count."""
+        self._started_ns = time.perf_counter_ns()
+        self._delivery = delivery
         self._has_broken_off = False
         self._exception_type = "Exception"
         tracing = {name: header(admitted.head.headers, name) for name in TRACING_HEADERS}
@@ -135,10 +144,14 @@ class Attempt:
         chosen = self.execution.disposition
         if self._has_broken_off:
             return "lapses"
-        if self.is_exception(status):
-            # After an exception it is unknown what was executed, whatever was decided before it.
-            is_stored = self.endpoint.rules.stores_exceptions and chosen is None and not self._upload.is_broken
+        if self.not_now and status >= 400:
+            return "released"
+        if self.is_exception(status) and chosen is None:
+            is_stored = self.endpoint.rules.stores_exceptions and not self._upload.is_broken
             ending = "stored_failure" if is_stored else "lapses"
+        elif self.is_exception(status) and chosen == "stored" and (self._effects.saga or self._effects.has_receipt):
+            # A retry or a worker can still record the response of the saga or the transaction.
+            ending = "lapses"
         else:
             ending = chosen or self._judged
         # A stored failure would keep the worker for receipts from completing the key with the committed response.
@@ -152,7 +165,7 @@ class Attempt:
 
     def is_exception(self, status: int) -> bool:
         """Whether a response was made from an exception."""
-        return self.has_raised and status >= 500
+        return self.has_raised and status >= 500 and not self.not_now
 
     def note_exception(self, error: BaseException | None) -> None:
         """The application has not handled this exception."""
@@ -165,6 +178,14 @@ class Attempt:
         self._effects.received |= exceptions.received_statuses(error)
         if error is not None:
             self._exception_type = type(error).__name__
+        may_release = self.execution.disposition in (None, "released") or self._effects.is_lapse_implied
+        if isinstance(error, NotNow) and may_release and not jobs.is_spent(error, self._started_ns):
+            self.not_now = error
+
+    async def answer_not_now(self, error: NotNow) -> Envelope:
+        """Releases the key, and returns the response that invites the retry."""
+        headers = [("retry-after", str(max(math.ceil(error.retry_after), 0)))]
+        return with_length(Envelope(503, b"", await self.leave_unrecorded(503, headers)))
 
     def break_off(self) -> None:
         """The body of the response will not end. The application may do its work while it writes that."""
@@ -189,7 +210,7 @@ class Attempt:
         if (answer := self._answer) and not self._has_broken_off:
             self.begin_response(answer.status, answer.headers)
         status = answer.status if answer else 500
-        ending = self.ending(status) if answer or self.has_raised else "lapses"
+        ending = self.ending(status) if answer or self.has_raised or self.not_now else "lapses"
         if ending not in RECORDED:
             self.endpoint.report("died")
             await self.give_up_key(ending, self.cause(status if answer or self.has_raised else None))
@@ -228,17 +249,11 @@ class Attempt:
 
     async def give_up_key(self, ending: Ending, cause: str | None) -> bool:
         """Ends the execution without a record. Returns whether a retry is known to run at once."""
-        grant, limit = self._grant, self._shared.record_limit
-        grant.is_finished = True
+        self._grant.is_finished = True
         self.stop_extending()
-        if ending == "released" or (ending == "failed" and grant.stays_flagged):
-            return await grant.try_release(limit)
-        if ending == "failed":
-            # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
-            return await self._keep_alive.lapse_now(limit, cause) and not grant.granted.holds
-        # An exception stops no other task or thread, so the lease runs out.
-        await self._keep_alive.stop_after(self.execution.grace, limit, cause)
-        return False
+        is_released = await self._release_or_lapse(ending, cause)
+        await self._keep_delivery()
+        return is_released
 
     def mark_unrecorded(self, status: int, headers: Headers, *, is_released: bool) -> Headers:
         """Reports the verdict of a response that is not stored, and returns its headers for the caller."""
@@ -258,7 +273,9 @@ class Attempt:
         if self._upload.sha256:
             stored = with_headers(stored, [(REQUEST_SHA256, self._upload.sha256)])
         if ending == "refused":
-            return self.mark_unrecorded(stored.status, headers, is_released=await self._refuse(stored))
+            is_released = await self._refuse(stored)
+            await self._keep_delivery()
+            return self.mark_unrecorded(stored.status, headers, is_released=is_released)
         if ending == "stored_failure":
             stored = with_headers(stored, [UNKNOWN_MARK])
         retention = self.endpoint.rules.given.retention
@@ -288,6 +305,21 @@ class Attempt:
         # A provider's 401 or 429 says nothing about what the handler has done before it called the provider.
         says_not_executed = status == 429 or (ending in ("released", "refused") and status not in REDIRECTS)
         self._judged = rules.after_failure(is_grpc=is_grpc) if may_have_run and says_not_executed else ending
+
+    async def _release_or_lapse(self, ending: Ending, cause: str | None) -> bool:
+        grant, limit = self._grant, self._shared.record_limit
+        if ending == "released" or (ending == "failed" and grant.stays_flagged):
+            return await grant.try_release(limit)
+        if ending == "failed":
+            # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
+            return await self._keep_alive.lapse_now(limit, cause) and not grant.granted.holds
+        # An exception stops no other task or thread, so the lease runs out.
+        await self._keep_alive.stop_after(self.execution.grace, limit, cause)
+        return False
+
+    async def _keep_delivery(self) -> None:
+        if self._delivery:
+            await self._delivery.keep()
 
     async def _refuse(self, stored: Envelope) -> bool:
         """Releases the key, and leaves the response with the store for this caller. Returns whether that is known."""

@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from .._core.grant import KeepAlive
 from .._core.runtime import PerProcess, log
-from .._core.store import Reservation, Store
+from .._core.store import Reservation, Store, WorkKind
 from ..errors import StoreError
 from ..execution import Execution, current_execution
 from ..keys import scoped_key
@@ -32,7 +32,7 @@ from .envelopes import with_length
 from .key_advice import CHANGES_KEYS
 from .key_sources import READ_FROM, BodyKey, FormKey, HeaderKey
 from .memory import Budget
-from .options import Options, RequestEvent
+from .options import Options, RequestEvent, check_options
 from .problems import Refusal
 from .request_body import RequestBody
 from .request_count import RequestCount
@@ -49,6 +49,7 @@ _MIN_REPORT_PERIOD, _MAX_REPORT_PERIOD = 0.1, 60.0
 _CHANGING_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 # Deliveries of one event may differ, so only their ids are compared.
 _ANY_DELIVERY = Digest(bytes(32))
+_KINDS: dict[str | None, WorkKind] = {"signed": "signed_webhook", "unverified": "unverified_webhook"}
 _HIDDEN_PATH = (
     "the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy: "
     "endpoint=%s policy=%s"
@@ -214,8 +215,11 @@ class Arrival:
 class Admitted:
     """A request with a valid key and a tenant, to be protected or observed."""
 
-    def __init__(self, endpoint: Endpoint, tenant: str, key: KeyHeader, head: Head, *, has_scope: bool) -> None:
+    def __init__(self, arrival: Arrival, tenant: str, key: KeyHeader, *, has_scope: bool) -> None:
+        endpoint, head, source = arrival.endpoint, arrival.head, arrival.source
         rules = endpoint.rules
+        self.id_header = source.id_header(head.headers) if isinstance(source, UnverifiedWebhook) else None
+        """The header that the application has named for the id of a delivery."""
         self.endpoint = endpoint
         self.tenant = tenant
         self.key = key
@@ -250,6 +254,7 @@ class Admitted:
             caller=None if rules.webhook == "unverified" else self.caller,
             shared=self._is_shared and rules.webhook != "unverified",
             correlation_id=correlation_id(head.headers),
+            kind=_KINDS.get(rules.webhook),
         )
 
 
@@ -263,15 +268,16 @@ class Engine[R]:
         endpoint: str | Callable[[R], str | None] | None,
         options: Options,
     ) -> None:
-        if unknown := options.keys() - Options.__optional_keys__:
-            raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(Options.__optional_keys__)}")
+        check_options(tenant, endpoint, options)
         period = options.get("report_period", _MAX_REPORT_PERIOD)
         if not _MIN_REPORT_PERIOD <= period <= _MAX_REPORT_PERIOD:
             raise ValueError(f"report_period is {period}: write {_MIN_REPORT_PERIOD} to {_MAX_REPORT_PERIOD:g}")
         self._scope, self._key, self._webhook = options.get("scope"), options.get("key"), options.get("webhook")
         _check_key_options(self._scope, self._key, self._webhook)
         # A function may return a signed webhook, and a failure at its first delivery could lose that event.
-        if endpoint is None and (callable(self._webhook) or isinstance(self._webhook, Webhook)):
+        if endpoint is None and callable(self._webhook):
+            raise ValueError(f"webhook is a function, so it counts as signed, and {_UNNAMED}")
+        if endpoint is None and isinstance(self._webhook, Webhook):
             raise ValueError(_UNNAMED)
         methods = options.get("methods", ("POST", "PATCH"))
         self._methods = frozenset(method.upper() for method in ([methods] if isinstance(methods, str) else methods))
@@ -379,7 +385,7 @@ class Engine[R]:
             # A sender delivers one event to several endpoints, and each has to run.
             scope = " ".join(filter(None, (arrival.endpoint.name, scope)))
         key = sent if scope is None else KeyHeader(scoped_key(scope, sent.key), sent.line)
-        return Admitted(arrival.endpoint, tenant, key, arrival.head, has_scope=scope is not None)
+        return Admitted(arrival, tenant, key, has_scope=scope is not None)
 
 
 def _header_of(source: KeySource | None, head: Head, rules: Rules) -> str | None:

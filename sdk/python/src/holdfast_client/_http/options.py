@@ -1,5 +1,6 @@
 """The options that all middleware takes."""
 
+import inspect
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, TypedDict
@@ -8,6 +9,15 @@ from ..errors import StoreError
 from .key_sources import BodyKey, FormKey, HeaderKey
 from .rules import Rules, Stage
 from .webhooks import UnverifiedWebhook, Webhook
+
+_LIMITS = (
+    "request_limit",
+    "buffer_idle_timeout",
+    "record_limit",
+    "max_buffered_bytes",
+    "max_protected",
+    "max_observed",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,3 +69,30 @@ class Options(TypedDict, total=False):
     """Whether the counts of requests are reported to the store, for `holdfast governance`. Default: true."""
     report_period: float
     """How often they are reported: 0.1 to 60. Default: 60."""
+
+
+def check_options(tenant: object, endpoint: object, options: Options) -> None:
+    """Raises at the start for what would otherwise fail every request."""
+    if unknown := options.keys() - Options.__optional_keys__:
+        raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(Options.__optional_keys__)}")
+    for name, value in {"tenant": tenant, "endpoint": endpoint, **options}.items():
+        if inspect.iscoroutinefunction(value):
+            raise TypeError(f"{name} is an async function, which the middleware does not await: pass a def")
+        if expected := _expected(name, value):
+            raise TypeError(f"{name} is not valid: pass {expected}")
+
+
+def _expected(name: str, value: object) -> str | None:
+    """Returns what an option has to be, if it is not that."""
+    if name in ("tenant", "endpoint"):
+        is_name = isinstance(value, str) and value != ""
+        return None if is_name or callable(value) or (name, value) == ("endpoint", None) else "a name or a function"
+    if name == "rules":
+        return None if isinstance(value, Rules) or callable(value) else "Rules(...), or a function that returns them"
+    if name == "on_verdict":
+        return None if value is None or callable(value) else "a function"
+    if name in ("pages", "challenge"):
+        return None if isinstance(value, str) and value.isascii() and value.isprintable() else "printable ASCII"
+    if name in _LIMITS:
+        return None if isinstance(value, int | float) and value >= 0 else "a number that is not negative"
+    return None

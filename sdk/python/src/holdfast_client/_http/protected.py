@@ -7,9 +7,10 @@ from .._core.grant import GrantState
 from .._core.store import Reservation, Reserved
 from .._core.trail import Trail
 from ..errors import GrantExpiredError, StoreError
-from ..model import Envelope, Mismatch, OtherCaller, Replay
+from ..model import Envelope, InProgress, Limited, Mismatch, OtherCaller, OutcomeUnknown, Replay
 from . import grpc_web, problems, redirects
 from .attempt import Attempt, replay
+from .delivery import KEPT, Delivery
 from .engine import Admitted
 from .envelopes import REQUEST_SHA256, Marks, header, with_advice
 from .memory import Share
@@ -64,7 +65,9 @@ class ProtectedRequest(RequestBody):
         if isinstance(outcome, Mismatch):
             refusal = problems.OTHER_CALLER if isinstance(outcome, OtherCaller) else self._key_reused()
             return await self._redirect_or_refuse(reservation, refusal, reserved.epoch, None)
-        return endpoint.refuse(problems.of_outcome(outcome), reserved.epoch)
+        response = endpoint.refuse(problems.of_outcome(outcome), reserved.epoch)
+        delivery = self._delivery(reservation) if isinstance(outcome, InProgress | OutcomeUnknown | Limited) else None
+        return KEPT if delivery and await delivery.keep() else response
 
     def close(self) -> None:
         super().close()
@@ -75,6 +78,10 @@ class ProtectedRequest(RequestBody):
 
     def _is_partial(self) -> bool:
         return len(self.body) > self._endpoint.rules.given.max_request_bytes
+
+    def _delivery(self, reservation: Reservation) -> Delivery | None:
+        is_whole_webhook = self._endpoint.rules.webhook and self.is_whole and not self._is_partial()
+        return Delivery(self._admitted, reservation, self.body) if is_whole_webhook else None
 
     def _key_reused(self) -> Refusal:
         is_message = grpc_web.has_type(self._admitted.head.headers)
@@ -149,5 +156,5 @@ class ProtectedRequest(RequestBody):
             await grant.try_release()
             refusal = problems.store_unavailable("the grant arrived after its start deadline", 0.0)
             return self._endpoint.refuse(refusal, epoch)
-        marks = self._marks(epoch)
-        return Attempt(self._admitted, reservation, grant, marks, self.upload, is_partial=self._is_partial())
+        marks, delivery = self._marks(epoch), self._delivery(reservation)
+        return Attempt(self._admitted, reservation, grant, marks, self.upload, delivery, is_partial=self._is_partial())

@@ -71,6 +71,9 @@ class Recorder:
 
     async def start(self, status: int, headers: Headers, *, is_running: bool = False) -> Opening | None:
         self.discard()
+        # An error handler may have chosen another status for the exception.
+        if status == 500 and (answer := await self.answer_not_now()):
+            return answer
         self._status, self._headers, self._is_running = status, headers, is_running
         self._awaits_status = self._attempt.begin_response(status, headers)
         self._ending = self._attempt.ending(status)
@@ -129,6 +132,13 @@ class Recorder:
         if self._state == "passing":
             await self._end_passing(is_whole=False)
         return await self._leave_unrecorded() if self._state in ("buffering", "failing") else None
+
+    async def answer_not_now(self) -> Opening | None:
+        """Answers for an application that has raised `NotNow` before its response began."""
+        if self._state != "new" or (error := self._attempt.not_now) is None:
+            return None
+        self._state = "done"
+        return Opening(await self._attempt.answer_not_now(error), is_complete=True, is_replay=True)
 
     def discard(self) -> None:
         """Forgets a response of which nothing has been recorded or sent."""

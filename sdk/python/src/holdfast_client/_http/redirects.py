@@ -52,4 +52,5 @@ async def recall(store: Store, admitted: Admitted, reservation: Reservation) -> 
 
 def _of_redirect(admitted: Admitted, reservation: Reservation) -> Reservation:
     path = admitted.head.target.partition("?")[0]
-    return replace(reservation, key=child_key(reservation.key, f"redirect {path}"), wait=0.0, repeatable=True)
+    key = child_key(reservation.key, f"redirect {path}")
+    return replace(reservation, key=key, wait=0.0, repeatable=True, kind=None)

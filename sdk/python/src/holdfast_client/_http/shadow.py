@@ -72,7 +72,7 @@ class Shadow:
         reservation = self._admitted.reservation(key, self._body, 0.0)
         if isinstance(reservation, Refusal):
             return reservation.code
-        grant = (await self._shared.store.reserve_in_place(replace(reservation, repeatable=True))).outcome
+        grant = (await self._shared.store.reserve_in_place(replace(reservation, repeatable=True, kind=None))).outcome
         if isinstance(grant, Replay):
             self._replay = grant
             return "replayed"
