@@ -58,8 +58,9 @@ export class Script {
   async effect({ execution, ...request }) {
     const answer = await this.#report(request, execution);
     if (answer.checkpoint) await execution.checkpoint(answer.checkpoint.name, answer.checkpoint.data);
-    if (answer.throw) throw new Error("the script throws");
     if (answer.fate) execution?.setDisposition(answer.fate);
+    if (answer.not_now === "own") throw new NotNow();
+    if (answer.throw) throw new Error("the script throws");
     const { status, headers } = answer;
     return { status, headers, body: answer.chunks ? this.#chunks(answer) : Buffer.from(answer.body_base64, "base64") };
   }

@@ -6,10 +6,11 @@ import { Hono } from "hono";
 import { timeout } from "hono/timeout";
 import * as hono from "../src/adapters/hono.js";
 import * as web from "../src/adapters/web.js";
-import { Client, currentExecution, type Execution, newKey } from "../src/index.js";
-import { startStore } from "./support.js";
+import { Client, currentExecution, type Execution, NotNow, newKey } from "../src/index.js";
+import { SERVICES } from "./services.js";
+import { type Json, startStore } from "./support.js";
 
-const client = new Client({ nodes: [(await startStore()).address] });
+const client = new Client({ nodes: [(await startStore()).address], log() {} });
 const options = { reportTraffic: false, rules: { leaseMs: 600_000, repeatable: true } };
 const request = () => new Request("http://shop.test/", { method: "POST", headers: { "idempotency-key": newKey() } });
 
@@ -87,3 +88,53 @@ test("a failure or a 429 whose response is not stored keeps its advice", async (
     assert.deepEqual(advice, [status === 429, status === 500]);
   }
 });
+
+function throwing(error: Error, disposition?: "stored" | "released" | "lapses") {
+  return (): never => {
+    if (disposition) currentExecution()?.setDisposition(disposition);
+    throw error;
+  };
+}
+
+for (const [name, service] of Object.entries(SERVICES)) {
+  test(`${name}: a handler that did nothing runs again`, async () => {
+    for (const webhook of [undefined, { receiver: "shop", header: "idempotency-key" }]) {
+      const steps = [throwing(new NotNow(6500)), throwing(new Error("it fails"), "released"), () => 201];
+      const flags: unknown[] = [];
+      const handler = () => steps[flags.push(currentExecution()?.possibleDuplicate) - 1]?.() ?? 0;
+      const host = await service(client, handler, { webhook, reportTraffic: false, rules: { waitMs: 0 } });
+      const init = { method: "POST", headers: { "idempotency-key": newKey() } };
+      const { status, headers } = await fetch(`http://${host}`, init);
+      assert.deepEqual([status, headers.get("retry-after"), headers.get("idempotency-status")], [503, "7", "released"]);
+      for (const expected of [500, 201]) assert.equal((await fetch(`http://${host}`, init)).status, expected);
+      assert.deepEqual(flags, [false, false, false]);
+    }
+  });
+
+  test(`${name}: no other exception releases the key`, async () => {
+    const cases: [handler: () => Promise<never>, state: string][] = [
+      [() => client.run(newKey(), 1, throwing(new NotNow())) as Promise<never>, "held"],
+      [throwing(new NotNow(), "lapses"), "held"],
+      [throwing(new Error("it fails"), "stored"), "completed"],
+    ];
+    for (const [handler, state] of cases) {
+      const host = await service(client, handler, { reportTraffic: false, rules: { onFailure: "lapse" } });
+      const key = newKey();
+      const { status } = await fetch(`http://${host}`, { method: "POST", headers: { "idempotency-key": key } });
+      assert.deepEqual([status, (await client.lookup("default", key))?.state], [500, state]);
+    }
+  });
+
+  test(`${name}: a wrong option stops the start`, async () => {
+    const wrong: Json[] = [
+      { tenant: "" },
+      { endpoint: 7 },
+      { endpoint: async () => "pay" },
+      { rules: "strict" },
+      { rules: async () => ({}) },
+      { onVerdict: "log" },
+      { webhook: { sender: "stripe", secrets: ["a"] } },
+    ];
+    for (const options of wrong) await assert.rejects(async () => service(client, () => 200, options), TypeError);
+  });
+}

@@ -35,7 +35,8 @@ for (const name of [...readdirSync(GUIDES), OUTGOING, ...FOLDED]) {
       if (kind === "sh") await shell(code, project);
       else if (kind === "console") await runConsole(code, project);
       else writeFileSync(join(project, file ?? assert.fail("a block of code has no file name")), code);
-      if (file === "server.mjs") server = await start(process.execPath, [file], /listening/, project);
+      if (file === "server.mjs" || file === "worker.mjs")
+        server = await start(process.execPath, [file], /listening|working/, project);
     }
     if (server) assert.equal(await stop(server.child), 0, "it ends by itself after SIGTERM");
   });

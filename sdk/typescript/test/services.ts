@@ -22,12 +22,13 @@ type Service = (client: Client, handler: Handler, ...layers: MiddlewareOptions<u
 const withExpress =
   (express: typeof express5): Service =>
   (client, handler, ...layers) => {
-    const app = express();
+    const app = express().set("env", "test");
     for (const options of layers) app.use(forExpress.idempotency(client, options));
     return serve(
-      app.use(async (req, res) => {
-        const body = await text(req);
-        res.status(await handler(body)).send(body);
+      app.use((req, res, next) => {
+        text(req)
+          .then(async (body) => res.status(await handler(body)).send(body))
+          .catch(next);
       }),
     );
   };
@@ -39,6 +40,7 @@ const withHono =
   (client, handler, ...layers) => {
     const app = new App();
     for (const options of layers) app.use(forHono.idempotency(client, options));
+    app.onError((_error, c) => c.text("sorry", 500));
     return serve(getRequestListener(app.all("/*", async (c) => respond(handler, await c.req.text())).fetch));
   };
 

@@ -41,6 +41,8 @@ export interface Call {
   /** It gets its place before new calls. */
   isOfGrant?: boolean;
   isPeek?: boolean;
+  /** It goes into no session, because those of older nodes lack its method. */
+  isSingle?: boolean;
   isLook?: boolean;
   /** For the Reserve of a request that fails open. */
   failing?: FailingCall | undefined;

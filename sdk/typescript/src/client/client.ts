@@ -1,16 +1,20 @@
 // The client: the calls of the store, and the procedures that are built from them for jobs and workers.
 
-import { type Execution, runInScope } from "../execution.js";
+import { currentExecution, type Execution, runInScope } from "../execution.js";
 import { KeyError, type KeyPart, keyFromParts, parseKey } from "../keys.js";
+import { sleep } from "../platform/timers.js";
 import type { Saga } from "../saga/saga.js";
 import { NotNow } from "../saga/signals.js";
-import { type Decision, decisionAfterHandler, decisionBeforeHandler } from "./decision.js";
+import { type Decision, decisionAfterHandler, decisionBeforeHandler, isPause } from "./decision.js";
 import { Definitions } from "./definitions.js";
 import { HoldfastError } from "./errors.js";
 import { execute, LeftToLapse, NoResultError, type RunOptions, runJob, type SagaRan, UNAVAILABLE } from "./job.js";
 import { checkEager, checkFinished, decodeResult, encodeResult } from "./results.js";
 import { StoreClient } from "./store-client.js";
 import type { Conflict } from "./types.js";
+
+/** A paused worker is refused at once. Without this wait it would take and postpone the backlog of the healthy ones. */
+const PAUSED_WAIT_MS = 1000;
 
 /** The result of a job. */
 export interface Ran<Value> {
@@ -110,10 +114,14 @@ export class Client extends StoreClient {
     try {
       if (typeof key !== "string") throw new KeyError("the key is no string: make one with keyFromParts");
       parseKey(key);
-      const { status, value } = await this.run(key, payload, effect, { ...options, waitMs: options.waitMs ?? 0 });
+      // Within another execution a stranger may cause the failures that pause an endpoint.
+      const kind = currentExecution() ? undefined : "job";
+      const { status, value } = await this.run(key, payload, effect, { ...options, waitMs: options.waitMs ?? 0, kind });
       return { action: "acknowledge", reason: status, value };
     } catch (error) {
-      return begun ? decisionAfterHandler(error, begun) : decisionBeforeHandler(error);
+      if (begun) return decisionAfterHandler(error, begun);
+      if (isPause(error)) await sleep(PAUSED_WAIT_MS, options.signal);
+      return decisionBeforeHandler(error);
     }
   }
 

@@ -71,6 +71,8 @@ export interface RunOptions {
   lapseFor?: ErrorFilter | undefined;
   /** Stops the wait for the grant. An effect that has begun is not stopped. */
   signal?: AbortSignal | undefined;
+  /** @internal Set if a queue delivers the work again after a refusal. */
+  kind?: "job" | undefined;
   /** @internal The full name of the queue, of which the key has only a part. It is stored with the result. */
   queue?: string | undefined;
   /** @internal Is called before a replay of what another queue has stored, and may throw. */
@@ -118,7 +120,7 @@ export async function runJob(
   const queue = options.queue && encodeURI(options.queue);
   if (queue) added.push([QUEUE_HEADER, queue]);
   const repeatable = options.repeatable === true;
-  const call = { tenant, key, endpoint, request, leaseMs, waitMs, repeatable, signal };
+  const call = { tenant, key, endpoint, request, leaseMs, waitMs, repeatable, signal, kind: options.kind };
   const outcome = await client.reserve({ ...call, correlationId: activeTraceparent()?.split("-")[1] });
   if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work, added);
   if (outcome.outcome !== "replay") throw new NoResultError(outcome);
@@ -203,12 +205,17 @@ function matches({ log }: StoreClient, filter: ErrorFilter | undefined, error: u
   }
 }
 
+/** Whether `error` has released another key since `startedAt`, a time of `performance.now`. */
+export function isSpent(error: object, startedAt: number): boolean {
+  return Reflect.get(error, RELEASED_AT) >= startedAt;
+}
+
 /**
  * Returns false if `error` has released another key while this job ran: it says nothing about what this one executed.
  * A time also reaches an enclosing job in another async context, and lets a later job throw the same object.
  */
 function trySpend(error: object, startedAt: number): boolean {
-  if (Reflect.get(error, RELEASED_AT) >= startedAt) return false;
+  if (isSpent(error, startedAt)) return false;
   return Reflect.defineProperty(error, RELEASED_AT, { value: performance.now(), configurable: true });
 }
 

@@ -139,7 +139,7 @@ export class Sender {
       isPatient: usesFetch,
       isOfGrant: !!call.isOfGrant,
     };
-    const members = call.route && send.waitMs === 0 && this.#membersOf(call.route, path, json);
+    const members = call.route && send.waitMs === 0 && !call.isSingle && this.#membersOf(call.route, path, json);
     // The pool of `node:http` limits the other calls. Nothing but a place does that over `fetch`.
     const needsPlace = members || (send.waitMs === 0 && !call.isQuestion && usesFetch);
     let [sentAt, limitMs] = [since, send.limitMs];

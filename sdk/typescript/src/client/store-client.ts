@@ -22,6 +22,9 @@ const OLD_FILTER =
 const MAX_ID_LENGTH = 128;
 const NONCE_BYTES = 16;
 const WATCH_WAIT_MS = 30_000;
+const WORKER_BYTES = 8;
+
+let worker: string | undefined;
 
 /** The outcome of a reservation, with the epoch in which it was decided. */
 export type Outcome = ({ outcome: "granted"; grant: Grant } | types.Replay | types.Denial) & {
@@ -217,6 +220,14 @@ export class StoreClient {
     this.#caller.token.replace(token);
   }
 
+  /** @internal Reports a delivery that has not completed its key. Returns whether the store has taken its event over. */
+  async keep(reserve: types.Reserve, delivery: types.DescribedRequest, limitMs: number): Promise<boolean> {
+    const route = { tenant: reserve.tenant, key: reserve.key };
+    const body = { reserve: this.#membersOf(reserve), delivery: wire.requestMessage(delivery) };
+    const call = { route, request: () => ({ path: "/v1/keep", body }), isSingle: true, backgroundLimitMs: limitMs };
+    return (await this.#caller.call(call)).message.acknowledge === true;
+  }
+
   /** @internal The reporter that all middleware of this client with this period shares. */
   trafficReporter(periodMs: number): TrafficReporter {
     const reporter = this.#reporters.get(periodMs) ?? new TrafficReporter(this.#caller, this.log, periodMs);
@@ -252,6 +263,9 @@ export class StoreClient {
       shared: reserve.shared || undefined,
       repeatable: reserve.repeatable || undefined,
       correlation_id: reserve.correlationId?.slice(0, MAX_ID_LENGTH) || undefined,
+      kind: reserve.kind,
+      // Strangers can make an unverified webhook fail, and must not pause it.
+      worker: reserve.kind === "job" || reserve.kind === "signed_webhook" ? workerName() : undefined,
       nonce: nonce(),
       lease_ms: leaseMs,
       client_version: clientVersion || this.#clientVersion,
@@ -331,6 +345,12 @@ export class StoreClient {
       after = wire.optional(message.next, wire.text);
     } while (after !== undefined);
   }
+}
+
+/** The name under which the store pauses this process. Some platforms give no random bytes while a module loads. */
+function workerName(): string {
+  worker ??= hex(randomBytes(WORKER_BYTES));
+  return worker;
 }
 
 function nonce(): string {

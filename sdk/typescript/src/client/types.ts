@@ -96,6 +96,8 @@ export type Reserve = ({ request: DescribedRequest; digest?: never } | { digest:
   caller?: string | undefined;
   /** @internal */
   shared?: boolean | undefined;
+  /** @internal Set if a queue or a sender delivers the work again after a refusal. */
+  kind?: "job" | "signed_webhook" | "unverified_webhook" | undefined;
   /** The caller's name in the store's metrics. Default: that of the client. */
   clientVersion?: string | undefined;
   /** @internal Nothing is executed if the call fails, so a grant that the call leaves behind can be released. */

@@ -13,6 +13,7 @@ const NEVER_STORED = new Set(
   x-cloud-trace-context x-correlation-id x-request-id`.split(/\s+/),
 );
 const OWN_PREFIX = /^(holdfast|idempotency|idempotent|repeatability)-/;
+const SIGNATURE = /(^|[-_])(signature|sig|hmac)($|[-_])/;
 /** Limits of a node for the headers of a request: lines, bytes of a name, bytes of all names and values. */
 const MAX_LINES = 128;
 const MAX_NAME_BYTES = 256;
@@ -87,7 +88,17 @@ export function describedHeaders(
   compared: readonly string[] | undefined,
 ): HeaderLines | undefined {
   const isWithheld = (name: string) => kindOfHeader(name) === "secret" && compared?.includes(name) === false;
-  const lines = headers.filter(([name]) => !isNeverStored(name) && !isWithheld(name));
+  return withinLimits(headers.filter(([name]) => !isNeverStored(name) && !isWithheld(name)));
+}
+
+/** The headers that the receiver of a webhook needs; `undefined` if they exceed the limits of a node. */
+export function keptHeaders(headers: HeaderLines, host: string, idHeaders: readonly string[]): HeaderLines | undefined {
+  const isKept = (name: string) => (kindOfHeader(name) === "secret" ? SIGNATURE.test(name) : !isNeverStored(name));
+  const lines = headers.filter(([name]) => name !== "host" && (idHeaders.includes(name) || isKept(name)));
+  return withinLimits(host ? [["host", host], ...lines] : lines);
+}
+
+function withinLimits(lines: HeaderLines): HeaderLines | undefined {
   const bytes = lines.reduce((sum, [name, value]) => sum + name.length + value.length, 0);
   const fits =
     lines.length <= MAX_LINES && bytes <= MAX_BYTES && lines.every(([name]) => name.length <= MAX_NAME_BYTES);

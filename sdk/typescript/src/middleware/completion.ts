@@ -2,6 +2,7 @@
 // caller.
 
 import type { Grant } from "../client/grant.js";
+import { isSpent } from "../client/job.js";
 import {
   causeOfError,
   completePersistently,
@@ -14,14 +15,15 @@ import type { Execution } from "../execution.js";
 import { storedCookies } from "../http/cookies.js";
 import { type Ending, isFailure } from "../http/ending.js";
 import { type CallStatus, isGrpcWeb, statusInBody, statusInHeaders } from "../http/grpc-web.js";
-import { type Unavailable, valuesOf } from "../http/headers.js";
+import { type Unavailable, valuesOf, withMarks } from "../http/headers.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
 import { selectsHeader } from "../http/rules.js";
 import { annotate, encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
-import { hex } from "../platform/bytes.js";
+import { EMPTY, hex } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
 import { createSha256, sha256 } from "../platform/sha256.js";
 import { within } from "../platform/timers.js";
+import { NotNow } from "../saga/signals.js";
 import { type BufferedResponse, bufferResponse } from "./buffering.js";
 import type { BodyEnd, HeldResponse, RunningWork, Upload } from "./exchange.js";
 import { type Circumstances, hasDied, type Judged, judge, judgeBrokenUpload, judgeException } from "./judgement.js";
@@ -54,6 +56,7 @@ export interface Started {
   upload: Upload | undefined;
 }
 
+/** It is made before the application is called. */
 export class Completion {
   readonly #context: RequestContext;
   readonly #reserve: Reserve;
@@ -66,6 +69,8 @@ export class Completion {
   readonly #share = { bytes: 0 };
   #body: Promise<BufferedResponse> | undefined;
   #hasDied = false;
+  #keeping: Promise<unknown> | undefined;
+  readonly #startedAt = performance.now();
 
   constructor(context: RequestContext, { reserve, grant, keepalive, execution, upload }: Started) {
     this.#context = context;
@@ -80,6 +85,13 @@ export class Completion {
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
   async finish(response: HeldResponse | undefined): Promise<void> {
     const { exchange, shared } = this.#context;
+    const thrown = response ? response.thrown : exchange.exception;
+    const status = response?.status ?? 500;
+    if (status >= 400 && this.#isOwnNotNow(thrown)) {
+      // An error handler may have chosen another status for the exception.
+      if (status === 500) return this.#answerNotNow(thrown);
+      this.#execution.setDisposition("released");
+    }
     if (!response) return this.#endWithoutResponse();
     const isBroken = this.#answersBrokenBody(response.status);
     const chosen = isBroken && this.#execution.chosen?.isImplied ? undefined : this.#execution.chosen;
@@ -98,12 +110,27 @@ export class Completion {
     if (ending === "lapses") return this.#lapse(response);
     const redirecting = within(shared.recordLimitMs, storeRedirect(this.#context, this.#reserve, response));
     // Both end before the response leaves, so that an immediate retry finds them done.
-    const [status] = await Promise.all([
+    const [verdict] = await Promise.all([
       this.#release(ending === "failed" && this.#causeOf(response)),
       redirecting.catch(() => {}),
     ]);
+    this.#report(verdict);
+    this.#context.detach(response.forward(this.#context.marks({ status: verdict })));
+  }
+
+  /** That of an inner job says nothing about what the handler has done, and a disposition of the handler says more. */
+  #isOwnNotNow(thrown: unknown): thrown is NotNow {
+    if (!(thrown instanceof NotNow) || isSpent(thrown, this.#startedAt)) return false;
+    const { chosen } = this.#execution;
+    return !chosen || chosen.disposition === "released" || chosen.isFromReceipt === true;
+  }
+
+  async #answerNotNow({ retryAfterMs }: NotNow): Promise<void> {
+    const status = await this.#release(false);
     this.#report(status);
-    this.#context.detach(response.forward(this.#context.marks({ status })));
+    const retryAfter = `${Math.max(Math.ceil(retryAfterMs / 1000), 0)}`;
+    const headers = withMarks([["retry-after", retryAfter]], this.#context.marks({ status }));
+    this.#context.detach(this.#context.exchange.respond({ status: 503, headers, body: EMPTY }));
   }
 
   #judge(response: Judged, call: CallStatus | undefined): Ending {
@@ -212,6 +239,7 @@ export class Completion {
     this.#keepalive.stop();
     const ending = cause ? this.#keepalive.stopAndLapse(cause) : this.#sendRelease(refusal);
     const result = await within(this.#context.shared.recordLimitMs, ending).catch(() => undefined);
+    await this.#keepDelivery();
     return result?.held && !(cause && this.#grant.holds) ? "released" : "unknown";
   }
 
@@ -228,19 +256,33 @@ export class Completion {
   /** Stores a problem in place of the response that the framework will make of the exception, or lets the key lapse. */
   async #endWithoutResponse(): Promise<void> {
     const { exchange, shared } = this.#context;
-    const { chosen } = this.#execution;
+    const { chosen, saga, hasReceipt } = this.#execution;
     this.#report("died");
+    if (exchange.hasThrown && chosen?.disposition === "released") {
+      await this.#release(false);
+      return exchange.rethrow?.();
+    }
+    // A retry or a worker can still record the response of a saga or a transaction.
+    const isFinal = exchange.hasThrown && chosen?.disposition === "stored" && !saga && !hasReceipt;
     const isFailed = exchange.hasThrown && !chosen && !this.#upload?.hasFailed;
     const isStored = isFailed && judgeException(this.#circumstances) === "stored_failure";
     const cause = exchange.hasThrown && !this.#upload?.hasFailed ? causeOfError(exchange.exception) : "disconnect";
-    const ending = isStored ? this.#recordFailure() : this.#keepalive.stopAfter(chosen?.graceMs ?? 0, cause);
+    const recording = (isStored || isFinal) && this.#recordFailure(!isFinal);
+    const ending = recording || this.#keepalive.stopAfter(chosen?.graceMs ?? 0, cause);
     await within<unknown>(shared.recordLimitMs, ending);
+    if (!recording) await this.#keepDelivery();
     exchange.rethrow?.();
     await ending;
   }
 
-  #recordFailure(): Promise<Recorded> {
-    return this.#record(this.#context.problem({ code: "handler-failed" }), undefined, true);
+  #recordFailure(isOutcomeUnknown = true): Promise<Recorded> {
+    return this.#record(this.#context.problem({ code: "handler-failed" }), undefined, isOutcomeUnknown);
+  }
+
+  /** The attempt has ended without completing its key. */
+  #keepDelivery(): Promise<unknown> {
+    this.#keeping ??= this.#context.keepDelivery(this.#reserve);
+    return this.#keeping;
   }
 
   /** Why the attempt of this response has no outcome. */
@@ -250,8 +292,9 @@ export class Completion {
   }
 
   /** Reports the cause, and leaves the end of the lease where it is. */
-  #letLapse(cause: string): Promise<void> {
-    return within(this.#context.shared.recordLimitMs, this.#keepalive.stopAfter(0, cause));
+  async #letLapse(cause: string): Promise<void> {
+    await within(this.#context.shared.recordLimitMs, this.#keepalive.stopAfter(0, cause));
+    await this.#keepDelivery();
   }
 
   async #leaveBroken(response: HeldResponse): Promise<void> {
@@ -305,6 +348,7 @@ export class Completion {
     const cause = late ? "timeout" : isLeft ? undefined : this.#causeOf(response);
     const extending = this.#keepalive.stopAfter(graceMs, cause);
     if (graceMs > 0 || cause) await within(shared.recordLimitMs, extending);
+    await this.#keepDelivery();
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
     await extending;
     const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);

@@ -72,6 +72,7 @@ export class Middleware<Request extends object> implements Settling {
     const times = { requestLimitMs, silenceMs, recordLimitMs };
     this.#limits = { maxProtected, maxObserved };
     checkAtLeast(0, { ...times, ...this.#limits, maxBufferedBytes });
+    checkTypes(options);
     if (typeof options.rules === "object") checkRuleOptions(options.rules);
     if (/[^ -~]/.test(pages + (challenge ?? ""))) throw new TypeError("pages and challenge must be printable ASCII");
     if (options.scope !== undefined && typeof options.scope !== "function")
@@ -92,6 +93,8 @@ export class Middleware<Request extends object> implements Settling {
       contracts,
       pages,
       challenge,
+      idHeaders: this.#source?.headers ?? [],
+      logFailure: (message, fields) => this.#logFailure(message, fields),
       ...times,
       ...budgets,
       report,
@@ -249,14 +252,33 @@ export class Middleware<Request extends object> implements Settling {
       log("onVerdict threw", { error });
     }
     if (onVerdict || event.error === undefined || event.verdict === "key-invalid") return;
+    const fields = { endpoint: event.endpoint, verdict: event.verdict, error: `${event.error}` };
+    this.#logFailure("a call to the store failed", fields);
+  }
+
+  #logFailure(message: string, fields: Record<string, unknown>): void {
     if (now() - this.#errorLoggedAt < ERROR_LOG_PAUSE_MS) return;
     this.#errorLoggedAt = now();
-    log("a call to the store failed", { endpoint: event.endpoint, verdict: event.verdict, error: `${event.error}` });
+    this.#shared.client.log(message, fields);
   }
 
   #logDefect(error: unknown): void {
     this.#shared.client.log("the idempotency middleware failed", { error });
   }
+}
+
+/** Throws at the start for what would otherwise fail every request, or be ignored. */
+function checkTypes({ tenant, endpoint, rules, onVerdict }: MiddlewareOptions<never>): void {
+  const isAbsentOrFunction = (value: unknown) => value === undefined || typeof value === "function";
+  for (const [name, value] of Object.entries({ tenant, endpoint }))
+    if (!isAbsentOrFunction(value) && (typeof value !== "string" || !value))
+      throw new TypeError(`${name} is not valid: pass a name or a function`);
+  if (!isAbsentOrFunction(rules) && typeof rules !== "object")
+    throw new TypeError('rules is not valid: pass an object such as { stage: "strict" }, or a function');
+  if (!isAbsentOrFunction(onVerdict)) throw new TypeError("onVerdict is not valid: pass a function");
+  for (const [name, value] of Object.entries({ endpoint, rules }))
+    if (value?.constructor.name === "AsyncFunction")
+      throw new TypeError(`${name} is an async function, which the middleware does not await: omit async`);
 }
 
 function reporterOf(client: StoreClient, options: MiddlewareOptions<never>): TrafficReporter | undefined {

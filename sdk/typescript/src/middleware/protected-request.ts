@@ -6,15 +6,21 @@ import { mayRunAfter } from "../client/gate.js";
 import type { Grant } from "../client/grant.js";
 import { Keepalive } from "../client/lease.js";
 import type { Outcome } from "../client/store-client.js";
-import type { Replay, Reserve } from "../client/types.js";
+import type { Denial, Envelope, Replay, Reserve } from "../client/types.js";
 import { Execution } from "../execution.js";
 import { hasGrpcWebType } from "../http/grpc-web.js";
 import { type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
 import { annotationsOf } from "../http/stored-response.js";
+import { EMPTY } from "../platform/bytes.js";
 import { within } from "../platform/timers.js";
 import { Completion } from "./completion.js";
 import { findRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
+
+/** The answer for a sender whose event the store has taken over. */
+const KEPT: Envelope = { status: 200, headers: [["idempotency-status", "kept"]], body: EMPTY };
+/** After these outcomes a sender may give up before its event has run. */
+const KEPT_OUTCOMES = ["in_progress", "outcome_unknown", "limited"];
 
 export class ProtectedRequest {
   readonly #context: RequestContext;
@@ -48,7 +54,7 @@ export class ProtectedRequest {
       return this.#redirectOrRefuse({ code: "key-reused", isMessage: hasGrpcWebType(context.exchange.headers) });
     }
     if (outcome.outcome === "other_caller") return this.#redirectOrRefuse(refusalOfDenial(outcome));
-    if (outcome.outcome !== "replay") return context.refuse(refusalOfDenial(outcome));
+    if (outcome.outcome !== "replay") return this.#deny(outcome);
     const difference = this.#isUploading ? await this.#compareWholeBody(outcome) : undefined;
     const refusal = difference ?? context.replay(outcome, this.#reserve);
     if (refusal) context.refuse(refusal);
@@ -58,6 +64,14 @@ export class ProtectedRequest {
   async abandon(): Promise<void> {
     this.#isAbandoned = true;
     await this.#keepalive?.stopAfter(this.#context.rules.workAfterStopMs);
+  }
+
+  async #deny(denial: Denial): Promise<void> {
+    const [context, refusal] = [this.#context, refusalOfDenial(denial)];
+    const mayBeKept = context.rules.webhook && KEPT_OUTCOMES.includes(denial.outcome);
+    if (!mayBeKept || !(await context.keepDelivery(this.#reserve))) return context.refuse(refusal);
+    context.report(refusal.code);
+    context.detach(context.exchange.respond(KEPT));
   }
 
   /** The store has compared only the beginning. Another request must not be told that it was executed. */
@@ -111,10 +125,8 @@ export class ProtectedRequest {
     const keepalive = new Keepalive(grant, rules.workLimitMs);
     this.#keepalive = keepalive;
     try {
-      const response = await exchange.execute(execution);
-      await new Completion(this.#context, { reserve: this.#reserve, grant, keepalive, execution, upload }).finish(
-        response,
-      );
+      const completion = new Completion(this.#context, { reserve: this.#reserve, grant, keepalive, execution, upload });
+      await completion.finish(await exchange.execute(execution));
     } finally {
       execution.hasEnded = true;
       keepalive.stop();

@@ -37,5 +37,5 @@ export async function findRedirect(context: RequestContext, reserve: Reserve): P
 /** The same request under the key of its redirect. */
 function ofRedirect({ exchange }: RequestContext, reserve: Reserve): Reserve {
   const key = childKey(reserve.key, `redirect ${exchange.target.split("?", 1)[0]}`);
-  return { ...reserve, key, waitMs: 0, repeatable: true };
+  return { ...reserve, key, waitMs: 0, repeatable: true, kind: undefined };
 }

@@ -7,6 +7,7 @@ import { replayedCookies } from "../http/cookies.js";
 import {
   correlationIdOf,
   describedHeaders,
+  keptHeaders,
   LIMITER_HINT,
   type MarkFacts,
   type Marks,
@@ -19,6 +20,7 @@ import type { Rules } from "../http/rules.js";
 import { annotationsOf, decodeEnvelope } from "../http/stored-response.js";
 import type { Log } from "../log.js";
 import { EMPTY } from "../platform/bytes.js";
+import { within } from "../platform/timers.js";
 import { bufferRequest, type ComparedBody, type MemoryBudget } from "./buffering.js";
 import type { ContractCache } from "./contracts.js";
 import type { Exchange } from "./exchange.js";
@@ -37,9 +39,13 @@ export interface Shared {
   requestLimitMs: number;
   silenceMs: number;
   recordLimitMs: number;
+  /** The headers in which a delivery may have its id. */
+  idHeaders: readonly string[];
   requests: MemoryBudget;
   responses: MemoryBudget;
   report(event: RequestEvent): void;
+  /** Logs a failed call to the store, but in an outage not each one. */
+  logFailure: Log;
   /** Logs each message only the first time. */
   warnOnce: Log;
 }
@@ -114,11 +120,30 @@ export class RequestContext {
       ...this.#callerOf(key),
     };
     // A sender may change the body of a webhook between deliveries.
-    if (this.rules.webhook) return { ...call, digest: ZERO_DIGEST };
+    if (this.rules.webhook) return { ...call, digest: ZERO_DIGEST, kind: `${this.rules.webhook}_webhook` };
     const headers =
       describedHeaders(all, comparedHeaders) ??
       all.filter(([name]) => (comparedHeaders ?? ["content-type"]).includes(name));
     return { ...call, request: { method, path, headers, ...compared } };
+  }
+
+  /**
+   * Leaves the delivery of a webhook with the store, so that its event outlasts the retries of its sender. Returns
+   * whether the store has taken the event over. A failure is only logged: the sender still retries.
+   */
+  async keepDelivery(reserve: Reserve): Promise<boolean> {
+    const { endpoint, exchange, rules, shared } = this;
+    const content = rules.webhook && (await this.#body);
+    if (!content || "code" in content || content.partial) return false;
+    const headers = keptHeaders(exchange.headers, exchange.host, shared.idHeaders);
+    if (!headers) return false;
+    const delivery = { method: exchange.method, path: exchange.target, headers, body: content.body };
+    try {
+      return (await within(shared.recordLimitMs, shared.client.keep(reserve, delivery, shared.recordLimitMs))) === true;
+    } catch (error) {
+      shared.logFailure("the delivery of a webhook was not kept", { endpoint, error: `${error}` });
+      return false;
+    }
   }
 
   marks(facts: Pick<MarkFacts, "status" | "expiresAt" | "unavailable" | "isOutcomeUnknown">): Marks {

@@ -28,7 +28,7 @@ export async function observe(context: RequestContext, tenant: string, key: stri
   if ("code" in compared) return context.report("unseen");
   try {
     const reserve = context.reserveCall(tenant, `observed.${hex(sha256(key))}`, compared);
-    const outcome = await shared.client.reserve({ ...reserve, waitMs: 0, repeatable: true });
+    const outcome = await shared.client.reserve({ ...reserve, waitMs: 0, repeatable: true, kind: undefined });
     if (outcome.outcome === "granted") context.report(await follow(outcome.grant, context, reserve.caller, responding));
     else if (outcome.outcome === "replay") context.report("replayed", undefined, outcome);
     else context.report(refusalOfDenial(outcome).code);
