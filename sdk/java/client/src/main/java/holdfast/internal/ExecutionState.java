@@ -22,6 +22,8 @@ public final class ExecutionState {
     private final Set<String> unnamedCalls = ConcurrentHashMap.newKeySet(1);
     /** The steps of outgoing calls, each with whether a task has made its last call. */
     private final RecentMap<String, Boolean> steps = new RecentMap<>(MAX_STEPS);
+    /** The child keys that a service has refused for the first time in this attempt, unless that is the first. */
+    private final Set<String> refusedKeys = ConcurrentHashMap.newKeySet(1);
 
     private volatile boolean isRepeated;
     private volatile boolean expectsRetry;
@@ -97,6 +99,14 @@ public final class ExecutionState {
     public boolean repeatsStepInTask(String step, boolean isInTask) {
         Boolean wasInTask = steps.put(step, isInTask);
         return wasInTask != null && (wasInTask || isInTask);
+    }
+
+    public void noteRefused(String childKey) {
+        refusedKeys.add(childKey);
+    }
+
+    public boolean wasRefused(String childKey) {
+        return refusedKeys.contains(childKey);
     }
 
     /** The response of the job is stored when the future says that the caller's transaction has committed. */

@@ -36,6 +36,9 @@ import org.springframework.http.client.ClientHttpResponse;
  * <p>Within an {@link Execution} the key is a child key, the same in every attempt. So is that of a call with a
  * {@link #STEP} in a task that the execution has passed to one of Spring's executors. Elsewhere it is random, and a
  * call takes over the key of an equal one that got no final answer in the last 10 minutes.
+ *
+ * <p>If a service replays the 400, 404 or 422 with which it has refused an earlier attempt, the call is sent again
+ * under the child key of {@code STEP#2}, and so on up to {@code STEP#16}.
  */
 public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterceptor {
     /**
@@ -58,7 +61,7 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
     private final RecentMap<String, Boolean> originsWithOwnKeys = new RecentMap<>(MAX_HOSTS);
     private final UnansweredCalls unanswered = new UnansweredCalls();
 
-    private interface Send {
+    interface Send {
         ClientHttpResponse run() throws IOException;
     }
 
@@ -103,8 +106,12 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
                 request.getHeaders().set(name, value);
             }
         });
-        if (isNamed || !needsKey) {
+        if (!needsKey) {
             return execute(request, body, next, origin);
+        }
+        Send call = () -> new StepKeys(parent, step).walk(request, () -> execute(request, body, next, origin));
+        if (isNamed) {
+            return call.run();
         }
         // Three equal gift cards would otherwise be one card, reported three times.
         if (!parent.state().tryBeginUnnamedCall(step)) {
@@ -112,7 +119,7 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
                     + " to this URL, so a second one would not be executed: name its step with the attribute "
                     + "IdempotencyKeyInterceptor.STEP. " + KeyAdvice.REPEATS_CALL);
         }
-        return watch(() -> execute(request, body, next, origin), (status, headers) -> {
+        return watch(call, (status, headers) -> {
             if (status == NO_RESPONSE || status == 300 || status > 303) {
                 parent.state().failUnnamedCall(step);
             }

@@ -3,6 +3,7 @@ package holdfast.spring;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Header;
 import holdfast.HoldfastClient;
@@ -17,7 +18,9 @@ import java.io.EOFException;
 import java.net.ConnectException;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.extension.RegisterExtension;
@@ -172,6 +175,67 @@ class OutgoingTest {
                         failing.post().uri("http://127.0.0.1:0/").retrieve().toBodilessEntity())
                 .rootCause()
                 .hasMessageContaining("may have been executed");
+    }
+
+    /** The service answers the step's first keys with these statuses, and replays them. Any further key gets 201. */
+    @ParameterizedTest
+    @CsvSource({
+        "400 404 422, '1 1 / 1 2 1 2 / 1 2 3 1 2 3 / 1 2 3 4 1 2 3 4'",
+        "400 500, '1 1 / 1 2 1 2 / 1 2 1 2 / 1 2 1 2'",
+        "409, '1 1 / 1 1 / 1 1 / 1 1'",
+        "unknown, '1 1 / 1 1 / 1 1 / 1 1'"
+    })
+    void aStepTakesANewKeyOnlyAfterAnEarlierAttemptWasRefused(String statuses, String walked, HoldfastClient client)
+            throws Exception {
+        List<String> keys = Stream.of("fee", "fee#2", "fee#3", "fee#4")
+                .map(step -> Keys.toHeader(Keys.child("a", step)))
+                .toList();
+        List<String> seen = new CopyOnWriteArrayList<>();
+        try (var service = new ScriptedServer(request -> {
+            int index = keys.indexOf(request.headers().getFirst("idempotency-key"));
+            String status = (statuses + " 201").split(" ")[index];
+            List<Header> marks = List.of(
+                    seen.contains("" + (index + 1))
+                            ? new Header("idempotent-replayed", "true")
+                            : new Header("idempotency-status", "executed"),
+                    new Header("idempotency-outcome", status));
+            seen.add(request.body().length == 4 ? "" + (index + 1) : "no body");
+            return new Envelope(status.equals("unknown") ? 400 : Integer.parseInt(status), marks, new byte[0]);
+        })) {
+            for (int attempt = 0; attempt < 4; attempt++) {
+                client.run(Jobs.job("a"), execution -> {
+                    for (int call = 0; call < 2; call++) {
+                        rest.post()
+                                .uri(service.url())
+                                .attribute(IdempotencyKeyInterceptor.STEP, "fee")
+                                .body("five")
+                                .retrieve()
+                                .toBodilessEntity();
+                    }
+                    execution.setDisposition(Disposition.RELEASED);
+                    return Jobs.PAID;
+                });
+                seen.add("/");
+            }
+        }
+        assertThat(String.join(" ", seen)).isEqualTo(walked + " /");
+    }
+
+    @Test
+    void aStepHasSixteenKeys(HoldfastClient client) throws Exception {
+        var refusal = new Envelope(400, List.of(new Header("idempotent-replayed", "true")), new byte[0]);
+        try (var service = new ScriptedServer(request -> refusal)) {
+            for (int sends : List.of(1, 1 + 16)) {
+                client.run(Jobs.job("a"), execution -> {
+                    post(service);
+                    execution.setDisposition(Disposition.RELEASED);
+                    return Jobs.PAID;
+                });
+                assertThat(service.received("/pay")).hasSize(sends);
+            }
+            assertThat(sent(service, "idempotency-key"))
+                    .endsWith(Keys.toHeader(Keys.child("a", "POST " + service.url() + "/pay#16")));
+        }
     }
 
     private void post(ScriptedServer service) {
