@@ -1,5 +1,6 @@
 package holdfast.internal;
 
+import holdfast.Fingerprint;
 import holdfast.Reservation;
 import holdfast.StoreException;
 import java.util.function.Predicate;
@@ -15,11 +16,18 @@ public final class FirstReserve {
     private boolean isGateOpen;
 
     /** The correlation id may be null. */
-    public FirstReserve(Store store, Reservation reservation, String product, String correlationId, boolean failsOpen) {
+    public FirstReserve(
+            Store store,
+            Reservation reservation,
+            WorkKind kind,
+            String product,
+            String correlationId,
+            boolean failsOpen) {
         this.store = store;
         this.reservation = reservation;
         call = store.reserveCall(reservation, product).ofNewRequest();
         call.body().putAll(Json.object("correlation_id", correlationId));
+        kind.addTo(call);
         failing = failsOpen ? new FailingCall(store.caller()) : null;
     }
 
@@ -52,6 +60,17 @@ public final class FirstReserve {
     /** Whether the request may run without protection after {@link #reserve} has thrown. */
     public boolean isGateOpen() {
         return isGateOpen;
+    }
+
+    /** Gives the store the delivery of this webhook. Returns whether its sender is to get a 2xx. */
+    public boolean keep(Fingerprint.Request delivery, Deadline limit) {
+        var body = Json.object("reserve", call.body(), "delivery", Wire.members(delivery));
+        // A call without a key stays out of sessions, which do not carry this one.
+        return store.caller()
+                .call(
+                        new Call("keep", "", body, call.tenant(), null, limit),
+                        answer -> Boolean.TRUE.equals(
+                                answer.json().get("acknowledge").value()));
     }
 
     private Store.Reserved send() {

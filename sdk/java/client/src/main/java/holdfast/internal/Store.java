@@ -58,6 +58,12 @@ public final class Store {
         return reserve(reservation, "", null);
     }
 
+    public Reserved reserve(Reservation reservation, WorkKind kind) {
+        Call call = reserveCall(reservation, "");
+        kind.addTo(call);
+        return reserve(reservation, call, false, null);
+    }
+
     /** {@code product} names the caller of the service, or is empty. The limit may be null. */
     public Reserved reserve(Reservation reservation, String product, Deadline limit) {
         return reserve(reservation, product, limit, false);
@@ -211,9 +217,7 @@ public final class Store {
         if (!(fingerprint instanceof Fingerprint.Request request)) {
             return Map.of("fingerprint", Bytes.hex(((Fingerprint.Digest) fingerprint).value()));
         }
-        var members = Json.object("method", request.method(), "path", request.target(), "headers", request.headers());
-        members.putAll(Json.object("body_base64", request.body(), "partial", request.isPartial() ? true : null));
-        return Map.of("request", members);
+        return Map.of("request", Wire.members(request));
     }
 
     private static String nonce() {

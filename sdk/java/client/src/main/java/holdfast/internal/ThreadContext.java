@@ -46,6 +46,11 @@ public final class ThreadContext {
         };
     }
 
+    /** Whether this thread works for a request or a job, with or without protection. */
+    public static boolean isPresent() {
+        return CURRENT.get() != null;
+    }
+
     /** Is empty in a task: tasks of one execution would otherwise share its default child keys and its receipt. */
     public static Optional<Execution> own() {
         return Optional.ofNullable(CURRENT.get())

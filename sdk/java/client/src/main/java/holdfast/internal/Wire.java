@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.ISO_8859_1;
 
 import holdfast.Checkpoint;
 import holdfast.Envelope;
+import holdfast.Fingerprint;
 import holdfast.Header;
 import holdfast.KeyRecord;
 import holdfast.KeySummary;
@@ -92,6 +93,12 @@ public final class Wire {
 
     static Map<String, Object> members(Envelope envelope) {
         return Json.object("status", envelope.status(), "headers", envelope.headers(), "body_base64", envelope.body());
+    }
+
+    static Map<String, Object> members(Fingerprint.Request request) {
+        var members = Json.object("method", request.method(), "path", request.target(), "headers", request.headers());
+        members.putAll(Json.object("body_base64", request.body(), "partial", request.isPartial() ? true : null));
+        return members;
     }
 
     public static List<Header> headers(Json json) {

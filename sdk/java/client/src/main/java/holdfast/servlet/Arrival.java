@@ -68,10 +68,7 @@ final class Arrival {
         endpoint = named == null ? Head.endpointName(head.method(), request.getRequestURI()) : named;
         source = options.keySource.apply(request);
         if (source instanceof Webhook && named == null) {
-            throw new IllegalStateException(
-                    "a signed webhook has no endpoint: give it a name that no other receiver of "
-                            + "the tenant has. One that is in use keeps its present name, '" + endpoint
-                            + "', so that earlier events stay known");
+            throw Webhook.withoutEndpoint("'" + endpoint + "'");
         }
         Rules unfetched = Rules.of(options, Contract.UNKNOWN, source);
         boolean needsContract = tenant != null && Admission.usesKey(head, unfetched, source);
@@ -261,7 +258,12 @@ final class Arrival {
             body.hashWhole();
         }
         var first = new FirstReserve(
-                shared.store(), reservation, verdict.source().product(), head.correlationId(), rules.failsOpen());
+                shared.store(),
+                reservation,
+                rules.kind(),
+                verdict.source().product(),
+                head.correlationId(),
+                rules.failsOpen());
         var redirects = new Redirects(shared.store(), reservation, head, rules);
         Store.Reserved reserved;
         try {
@@ -280,10 +282,10 @@ final class Arrival {
         } else if (reserved.outcome() instanceof Outcome.OtherCaller) {
             replay(redirects.recall(Refusal.of(reserved.outcome())), marks);
         } else if (reserved.grant() == null) {
-            throw Refusal.of(reserved.outcome());
+            refuse(reserved.outcome(), delivery(first), marks);
         } else if (reserved.grant().start()) {
             var execution = new Execution(reserved.grant(), head.headers());
-            var attempt = new Attempt(execution, marks, verdict, redirects, isPartial);
+            var attempt = new Attempt(execution, marks, verdict, redirects, delivery(first), isPartial);
             attempt.follow(body);
             Tasks tasks = shared.store().caller().tasks();
             var memory = new MemoryShare(shared.responseBytes());
@@ -293,6 +295,24 @@ final class Arrival {
             throw Refusal.storeUnavailable("the grant arrived after its start deadline", Duration.ZERO);
         }
         return false;
+    }
+
+    /** Returns null unless the request is a webhook whose whole body is buffered. */
+    private Delivery delivery(FirstReserve first) throws Refusal {
+        if (!rules.isWebhook() || buffered().length > rules.maxRequestBytes()) {
+            return null;
+        }
+        return new Delivery(first, head, request.getServerName(), source, buffered(), options.recordLimit);
+    }
+
+    /** Throws the refusal, unless the store takes the event of a webhook over. */
+    private void refuse(Outcome outcome, Delivery delivery, Marks marks) throws Refusal, IOException {
+        Refusal refusal = Refusal.of(outcome);
+        if (delivery == null || !Delivery.isPostponedBy(outcome) || !delivery.keep()) {
+            throw refusal;
+        }
+        verdict.report(refusal.problem.code);
+        Responses.send(response, Envelope.of(200), () -> marks.set(response, "kept", null, null));
     }
 
     private boolean withoutOutcome(StoreException error, boolean mayRun, Redirects redirects, Marks marks)

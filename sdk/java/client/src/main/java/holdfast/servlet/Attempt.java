@@ -1,5 +1,6 @@
 package holdfast.servlet;
 
+import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.Header;
@@ -22,6 +23,9 @@ final class Attempt {
     private final Rules rules;
     private final Verdict verdict;
     private final Redirects redirects;
+    /** Null unless the store can keep the request, as the delivery of a webhook. */
+    private final Delivery delivery;
+
     private final boolean isPartial;
     private final Deadline workEnd;
     /** Why the request has ended while its work may go on, or null. */
@@ -29,14 +33,22 @@ final class Attempt {
 
     private volatile Throwable thrown;
     private volatile boolean hasFailed;
+    private volatile boolean hasEndedByException;
     private volatile BodyProgress progress = new BodyProgress();
     private volatile Supplier<String> requestSha256 = () -> null;
 
-    Attempt(Execution execution, Marks marks, Verdict verdict, Redirects redirects, boolean isPartial) {
+    Attempt(
+            Execution execution,
+            Marks marks,
+            Verdict verdict,
+            Redirects redirects,
+            Delivery delivery,
+            boolean isPartial) {
         this.execution = execution;
         this.marks = marks;
         this.verdict = verdict;
         this.redirects = redirects;
+        this.delivery = delivery;
         this.isPartial = isPartial;
         rules = marks.rules();
         workEnd = Deadline.in(rules.options().workLimit);
@@ -72,6 +84,11 @@ final class Attempt {
         thrown = error instanceof ServletException && error.getCause() != null ? error.getCause() : error;
     }
 
+    /** An exception has left the application, and no asynchronous work goes on. */
+    void markEndedByException() {
+        hasEndedByException = true;
+    }
+
     /** The handler has thrown, so the status of the response does not say what was executed. */
     void markFailed() {
         hasFailed = true;
@@ -88,10 +105,12 @@ final class Attempt {
     }
 
     Ending endingOfException() {
-        boolean isStored = rules.storesException()
-                && outlivedBy == null
-                && !progress.spoils(500)
-                && execution.disposition().isEmpty();
+        if (isReleasedByHandler()) {
+            return Ending.RELEASED;
+        }
+        boolean mayStore =
+                execution.disposition().map(Disposition.STORED::equals).orElseGet(rules::storesException);
+        boolean isStored = mayStore && outlivedBy == null && !progress.spoils(500);
         return isStored && !execution.state().hasReceipt() ? Ending.STORED_FAILURE : Ending.LAPSES;
     }
 
@@ -141,6 +160,7 @@ final class Attempt {
         Deadline limit = Deadline.in(rules.options().recordLimit);
         // A response that would be stored is given up only if it has broken off.
         boolean isReleased = end(ending, cause(status, ending.keepsResponse()), limit);
+        keepDelivery();
         verdict.report(isReleased ? "released" : "unknown");
         if (response == null) {
             return;
@@ -151,10 +171,26 @@ final class Attempt {
         marks.set(response, isReleased ? "released" : "unknown", null, null);
     }
 
-    /** The application has failed without a response. Whatever it stated before, the policy decides. */
+    /** The application has failed without a response. The policy decides, unless it has stated that it did nothing. */
     void die(boolean isBrokenOff) {
+        if (hasEndedByException && isReleasedByHandler()) {
+            giveUp(Ending.RELEASED, 500, List.of(), null);
+            return;
+        }
         execution.grant().lapse(cause(500, isBrokenOff || thrown == null), Deadline.in(rules.options().recordLimit));
+        keepDelivery();
         verdict.report("died");
+    }
+
+    /** Work that has outlived its request may have an effect after it has set the disposition. */
+    private boolean isReleasedByHandler() {
+        return outlivedBy == null && execution.disposition().orElse(null) == Disposition.RELEASED;
+    }
+
+    private void keepDelivery() {
+        if (delivery != null) {
+            delivery.keep();
+        }
     }
 
     /** Why the attempt has no outcome. Null if the application only leaves its completion to another process. */

@@ -74,6 +74,9 @@ final class Exchange implements AsyncListener {
             if (recorder != null) {
                 attempt.noteThrown(e);
                 boolean mayContinue = asyncStarts.get() != startsBefore || request.isAsyncStarted();
+                if (!mayContinue) {
+                    attempt.markEndedByException();
+                }
                 recorder.fail(mayContinue ? null : Thrown.status(e, request));
             }
             end(null);

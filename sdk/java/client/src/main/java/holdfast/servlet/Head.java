@@ -111,7 +111,7 @@ record Head(String method, String target, List<Header> headers) {
         return line.matches() ? line.group(1) : "";
     }
 
-    private static boolean fitsNode(List<Header> lines) {
+    static boolean fitsNode(List<Header> lines) {
         int bytes = 0;
         int longestName = 0;
         for (Header line : lines) {

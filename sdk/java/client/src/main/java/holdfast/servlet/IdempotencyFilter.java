@@ -307,7 +307,11 @@ public final class IdempotencyFilter implements Filter {
             return this;
         }
 
+        /** Throws {@link IllegalStateException} if it finds a signed webhook, and no {@link #endpoint} is set. */
         public IdempotencyFilter build() {
+            if (options.endpoint == Options.UNNAMED && SignedSources.areSelectedBy(options.keySource)) {
+                throw Webhook.withoutEndpoint("such as 'POST /hooks/stripe'");
+            }
             return new IdempotencyFilter(client.store(), options.copy());
         }
 

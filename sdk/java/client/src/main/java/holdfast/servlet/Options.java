@@ -8,8 +8,10 @@ import java.util.function.Predicate;
 
 /** What {@link IdempotencyFilter.Builder} sets and documents. A filter has its own copy, which never changes. */
 final class Options implements Cloneable {
+    static final Function<HttpServletRequest, String> UNNAMED = request -> null;
+
     Function<HttpServletRequest, String> tenant;
-    Function<HttpServletRequest, String> endpoint = request -> null;
+    Function<HttpServletRequest, String> endpoint = UNNAMED;
     Function<HttpServletRequest, String> scope =
             request -> request.getUserPrincipal().getName();
     Predicate<HttpServletRequest> needsScope = request -> request.getUserPrincipal() != null;

@@ -2,6 +2,7 @@ package holdfast.servlet;
 
 import holdfast.Header;
 import holdfast.internal.Envelopes;
+import holdfast.internal.WorkKind;
 import holdfast.servlet.Contract.OnLapse;
 import java.time.Duration;
 import java.util.Objects;
@@ -30,6 +31,13 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
 
     static boolean isRedirect(int status) {
         return status == 307 || status == 308;
+    }
+
+    WorkKind kind() {
+        if (!isWebhook) {
+            return WorkKind.REQUEST;
+        }
+        return isUnverified ? WorkKind.UNVERIFIED_WEBHOOK : WorkKind.SIGNED_WEBHOOK;
     }
 
     Stage stage() {

@@ -18,6 +18,10 @@ final class UnverifiedWebhook extends KeySource {
         this.members = members == null ? null : new BodyKey(receiver, members);
     }
 
+    boolean hasIdIn(String name) {
+        return name.equalsIgnoreCase(header);
+    }
+
     @Override
     SentKey read(Head head, byte[] body, int maxBytes) throws Refusal {
         return members == null ? SentKey.ofDelivery(receiver, head.single(header)) : members.read(head, body, maxBytes);

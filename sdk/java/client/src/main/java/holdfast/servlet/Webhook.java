@@ -46,6 +46,12 @@ final class Webhook extends KeySource {
         keys = raw.stream().map(key -> new SecretKeySpec(key, HMAC)).toList();
     }
 
+    static IllegalStateException withoutEndpoint(String presentName) {
+        return new IllegalStateException("a signed webhook has no endpoint: give it a name that no other receiver of "
+                + "the tenant has. One that is in use keeps its present name, " + presentName
+                + ", so that earlier events stay known");
+    }
+
     void verify(Head head, byte[] body, int maxBytes, Instant now) throws Refusal {
         if (body.length > maxBytes) {
             throw new Refusal(

@@ -122,10 +122,10 @@ class ScriptedController {
             execution.checkpoint(new Checkpoint(
                     checkpoint.get("name").text(), checkpoint.get("data").text().getBytes(UTF_8)));
         }
-        failIf(script.get("throw"));
         if (!script.get("fate").isNull()) {
             execution.setDisposition(script.get("fate").constant(Disposition.class));
         }
+        failIf(script.get("throw"));
         if (script.get("chunks").isNull()) {
             Responses.send(response, Wire.envelope(script));
             return;

@@ -2,8 +2,13 @@ package holdfast.servlet;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatNoException;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
 
+import holdfast.Disposition;
 import holdfast.Envelope;
+import holdfast.Execution;
 import holdfast.HoldfastClient;
 import holdfast.KeyRecord;
 import holdfast.junit.HoldfastExtension;
@@ -13,10 +18,15 @@ import holdfast.support.ProtectedServlet;
 import holdfast.support.ScriptedServer;
 import holdfast.support.Upload;
 import holdfast.support.Waiting;
+import jakarta.servlet.http.HttpServletRequest;
+import java.io.IOException;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Function;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.io.TempDir;
@@ -99,10 +109,57 @@ class EndingsTest {
         }
     }
 
+    @ParameterizedTest
+    @ValueSource(strings = {"exception", "interruption", "after a flush"})
+    void aHandlerThatReleasesItsKeyAndThrowsRunsAgain(String failure, HoldfastClient client) throws Exception {
+        try (var service = serve(client, (request, response) -> {
+            Execution execution = Execution.current().orElseThrow();
+            if (execution.attempt() > 1) {
+                response.setStatus(execution.isPossibleDuplicate() ? 202 : 201);
+                return;
+            }
+            execution.setDisposition(Disposition.RELEASED);
+            if (failure.equals("after a flush")) {
+                response.flushBuffer();
+            }
+            throw failure.equals("interruption") ? new InterruptedException() : new IOException();
+        })) {
+            catchThrowable(() -> service.post("/", "k", BODY));
+            assertThat(describe(service.post("/", "k", BODY))).isEqualTo("201 executed ");
+        }
+    }
+
     @Test
-    void aSignedWebhookWithoutAnEndpointNameDoesNotRun(HoldfastClient client) throws Exception {
+    void aHandlerThatStoresItsOutcomeAndThrowsHasAStoredFailure(HoldfastClient client) throws Exception {
+        try (var service = serve(client, (request, response) -> {
+            Execution.current().orElseThrow().setDisposition(Disposition.STORED);
+            throw new IOException();
+        })) {
+            service.post("/", "k", BODY);
+            assertThat(describe(service.post("/", "k", BODY))).isEqualTo("500 replayed unknown");
+        }
+    }
+
+    @Test
+    void aSignedWebhookWithoutAnEndpointNameStopsTheStart(HoldfastClient client) {
+        KeySource github = KeySource.githubWebhook("s");
+        Map<String, KeySource> byPath = Map.of("/hooks", github);
+        for (Function<HttpServletRequest, KeySource> select : List.<Function<HttpServletRequest, KeySource>>of(
+                request -> KeySource.githubWebhook("s"),
+                request -> request.getServletPath().equals("/hooks") ? github : null,
+                request -> byPath.get(request.getServletPath()))) {
+            var filter = IdempotencyFilter.builder(client).keySource(select);
+            assertThatThrownBy(filter::build).hasMessageContaining("keeps its present name");
+            assertThatNoException().isThrownBy(filter.endpoint(request -> "hooks")::build);
+        }
+    }
+
+    @Test
+    void aSignedWebhookThatItsEndpointFunctionOmitsDoesNotRun(HoldfastClient client) throws Exception {
         var runs = new AtomicInteger();
-        var filter = IdempotencyFilter.builder(client).keySource(request -> KeySource.githubWebhook("s"));
+        var filter = IdempotencyFilter.builder(client)
+                .keySource(request -> KeySource.githubWebhook("s"))
+                .endpoint(request -> null);
         try (var service =
                 new ProtectedServlet(folder, (request, response) -> runs.incrementAndGet(), filter.build())) {
             assertThat(service.post("/hooks", "k", BODY).text()).contains("keeps its present name");

@@ -196,7 +196,7 @@ class HttpVectorsTest {
     void envelopes() throws IOException {
         each("envelopes", "responses", v -> {
             Envelope sent = Wire.envelope(v.get("response"));
-            var attempt = new Attempt(null, new Marks(rules(v.get("rules")), "k", null), null, null, false);
+            var attempt = new Attempt(null, new Marks(rules(v.get("rules")), "k", null), null, null, null, false);
             assertSame(attempt.storedForm(sent.status(), sent.headers(), sent.body()), v.get("envelope"));
         });
         each("envelopes", "outcomes", v -> assertSame(statusOnly(v), v.get("envelope")));
