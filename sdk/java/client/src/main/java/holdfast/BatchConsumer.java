@@ -8,9 +8,12 @@ import holdfast.internal.KeyAdvice;
 import holdfast.internal.RecentMap;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
+import holdfast.internal.ThreadContext;
+import holdfast.internal.WorkKind;
 import java.lang.System.Logger.Level;
 import java.net.URLEncoder;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Queue;
@@ -20,6 +23,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.BiConsumer;
+import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import java.util.function.Function;
 
@@ -34,6 +38,8 @@ public final class BatchConsumer<M> {
     private static final int MAX_CONCURRENT_CALLS = 32;
 
     private static final String GROUP = "consumer-group";
+    private static final String DEAD_LETTER_FAILED = "the function for dead letters has failed, so a message and all "
+            + "behind it wait: check that the topic for dead letters exists, and that this process may write to it";
     private static final int MAX_BLOCKED_KEYS = 1024;
     /** So that no message spins between a log and its consumer. */
     private static final Duration PAUSE = Duration.ofSeconds(1);
@@ -41,6 +47,11 @@ public final class BatchConsumer<M> {
     private static final Duration MAX_PAUSE = Duration.ofSeconds(30);
     /** With their pauses they take half an hour, so a short outage of another service causes no dead letter. */
     private static final int DEFAULT_MAX_FAILURES = 64;
+    /**
+     * A message whose key is held becomes a dead letter no sooner than this after it was sent. A log of dead letters
+     * that the same consumer reads would otherwise copy it without a pause.
+     */
+    private static final Duration HELD_PERIOD = Duration.ofSeconds(30);
     /** For all unused grants of a batch. Those that are left lapse. */
     private static final Duration RELEASE_LIMIT = Duration.ofSeconds(15);
     /** Every delivery of the message gets them. */
@@ -75,14 +86,26 @@ public final class BatchConsumer<M> {
         }
     }
 
-    /** The handler has failed, and its key is held because the work may have happened. The cause is what it threw. */
+    /**
+     * The key of a message is held, because its work may have happened. Deliver the message again until the key is
+     * resolved. The cause is what the handler has thrown, or a {@link NotExecutedException} if the key was held before.
+     */
     public static final class HeldException extends RuntimeException {
         private static final long serialVersionUID = 1;
 
         private HeldException(Throwable cause) {
-            super("the handler has failed, and its work may have happened. " + NotExecutedException.HELD_ADVICE, cause);
+            super("an attempt has failed, and its work may have happened. " + NotExecutedException.HELD_ADVICE, cause);
         }
     }
+
+    /**
+     * What the consumer of a log knows besides the messages.
+     *
+     * @param group may be null
+     * @param sentAt returns when a message was appended to the log
+     * @hidden
+     */
+    public record Source<M>(String group, BooleanSupplier isStopping, Function<M, Instant> sentAt) {}
 
     /**
      * Executes one message. After an exception it is a dead letter, unless it is repeatable or has released its key.
@@ -97,8 +120,9 @@ public final class BatchConsumer<M> {
 
     /**
      * @param identify returns the key and the fingerprint of a message, from the message alone
-     * @param deadLetter takes a message that can never run: {@code identify} threw, or its key is held, has another
-     *     payload, has expired or has too many failed attempts. If it throws, the message is delivered again.
+     * @param deadLetter takes a message whose key is held, with a {@link HeldException}, or one that can never run:
+     *     {@code identify} threw, or its key has another payload, has expired or has too many failed attempts. If it
+     *     throws, the message is delivered again.
      */
     public BatchConsumer(
             HoldfastClient client,
@@ -130,19 +154,31 @@ public final class BatchConsumer<M> {
 
     /** Runs the handler in this thread. It logs what is thrown, also an {@link Error}, and throws nothing. */
     public Progress consume(List<M> messages) {
-        return consume(messages, null);
+        return consume(messages, () -> false);
     }
 
     /**
-     * Also reports a message that another consumer group has executed. The group may be null.
+     * Begins no further message once {@code isStopping} is true. A process that went on with its batch would be killed
+     * within a message, whose key would then be held.
+     */
+    public Progress consume(List<M> messages, BooleanSupplier isStopping) {
+        return consume(messages, new Source<>(null, isStopping, message -> Instant.EPOCH));
+    }
+
+    /**
+     * Also reports a message that another consumer group has executed, and paces those whose keys are held.
      *
      * @hidden
      */
-    public Progress consume(List<M> messages, String group) {
+    public Progress consume(List<M> messages, Source<M> source) {
+        String group = source.group();
         List<Header> marks = group == null ? List.of() : List.of(new Header(GROUP, URLEncoder.encode(group, UTF_8)));
         var handled = new Envelope(204, marks, new byte[0]);
-        List<Delivery> batch =
-                messages.stream().map(message -> new Delivery(message, handled)).toList();
+        // Within a request, a stranger could cause the failures that pause an endpoint of jobs.
+        WorkKind kind = ThreadContext.isPresent() ? WorkKind.REQUEST : WorkKind.JOB;
+        List<Delivery> batch = messages.stream()
+                .map(message -> new Delivery(message, source, kind, handled))
+                .toList();
         int done = 0;
         try {
             // The keys behind a message that still waits are not reserved and released at every delivery.
@@ -197,11 +233,12 @@ public final class BatchConsumer<M> {
     private static boolean canNeverRun(Exception error) {
         if (error instanceof NotExecutedException refused) {
             return switch (refused.outcome()) {
-                case Outcome.Mismatch _, Outcome.OtherCaller _, Outcome.Unknown _, Outcome.Expired _ -> true;
+                case Outcome.Mismatch _, Outcome.OtherCaller _, Outcome.Expired _ -> true;
                 case Outcome.Limited limited -> limited.limit().equals("attempts");
                 case Outcome.Replay _,
                         Outcome.ReplayUnavailable _,
                         Outcome.InProgress _,
+                        Outcome.Unknown _,
                         Outcome.InDoubt _,
                         Outcome.Superseded _ -> false;
             };
@@ -212,14 +249,19 @@ public final class BatchConsumer<M> {
 
     private final class Delivery {
         final M message;
+        final Source<M> source;
+        final WorkKind kind;
         final Envelope handled;
         Reservation reservation;
         Store.Reserved reserved;
         Throwable failure;
         boolean hasBegun;
         boolean isHeldAfterFailure;
+        boolean isGivingUp;
 
-        Delivery(M message, Envelope handled) {
+        Delivery(M message, Source<M> source, WorkKind kind, Envelope handled) {
+            this.source = source;
+            this.kind = kind;
             this.handled = handled;
             this.message = message;
             try {
@@ -248,7 +290,7 @@ public final class BatchConsumer<M> {
         /** After one failure the rest of the batch is left out, so that an outage costs one deadline. */
         void reserve(AtomicBoolean hasFailed) {
             try {
-                reserved = hasFailed.get() ? null : client.store().reserve(reservation);
+                reserved = hasFailed.get() ? null : client.store().reserve(reservation, kind);
             } catch (RuntimeException | Error e) {
                 failure = e;
                 hasFailed.set(true);
@@ -257,6 +299,9 @@ public final class BatchConsumer<M> {
 
         /** Returns whether the message may be committed. */
         boolean settle() {
+            if (source.isStopping().getAsBoolean()) {
+                return false;
+            }
             try {
                 if (runOrGiveUp()) {
                     failures.remove(key());
@@ -270,8 +315,11 @@ public final class BatchConsumer<M> {
                 if (hasBegun) {
                     countFailure(e);
                 }
-                if (!hasBegun && e instanceof NotExecutedException refused) {
-                    boolean isUsual = refused.outcome() instanceof Outcome.InProgress;
+                if (isGivingUp) {
+                    Tasks.LOG.log(Level.ERROR, DEAD_LETTER_FAILED, e);
+                } else if (!hasBegun && e instanceof NotExecutedException refused) {
+                    boolean isUsual = refused.outcome() instanceof Outcome.InProgress
+                            || refused.outcome() instanceof Outcome.Unknown;
                     Tasks.LOG.log(isUsual ? Level.DEBUG : Level.WARNING, "a message waits: {0}", refused.outcome());
                 } else {
                     Tasks.LOG.log(Level.WARNING, "a message failed, and is delivered again", e);
@@ -282,6 +330,11 @@ public final class BatchConsumer<M> {
         }
 
         Duration pause() {
+            // An earlier delivery would only be refused again, as while the store pauses the endpoint.
+            if (reserved != null && reserved.outcome() instanceof Outcome.Limited limited) {
+                return Duration.ofMillis(
+                        Math.clamp(limited.retryAfter().toMillis(), PAUSE.toMillis(), MAX_PAUSE.toMillis()));
+            }
             int count = hasBegun ? failureCount() : 0;
             double doubled = Math.scalb((double) PAUSE.toMillis(), Math.max(count - 1, 0));
             return count >= maxFailures ? PAUSE : Duration.ofMillis(Math.min((long) doubled, MAX_PAUSE.toMillis()));
@@ -303,23 +356,25 @@ public final class BatchConsumer<M> {
         private boolean runOrGiveUp() throws Throwable {
             Failures failed = failures.get(key()).orElse(null);
             if (failed != null && failed.count() >= maxFailures) {
-                deadLetter.accept(message, failed.last());
-                return true;
+                return giveUp(failed.last());
             }
             try {
                 return run();
             } catch (Throwable thrown) {
                 if (isHeldAfterFailure && !(thrown instanceof InterruptedException)) {
-                    deadLetter.accept(message, new HeldException(thrown));
-                    return true;
+                    return giveUp(new HeldException(thrown));
                 }
                 // What a handler throws says nothing about its own key, not even the outcome of a job within it.
                 if (hasBegun || !(thrown instanceof RuntimeException e)) {
                     throw thrown;
                 }
                 if (reservation == null || canNeverRun(e)) {
-                    deadLetter.accept(message, e);
-                    return true;
+                    return giveUp(e);
+                }
+                if (e instanceof NotExecutedException refused
+                        && refused.outcome() instanceof Outcome.Unknown
+                        && !isRecent()) {
+                    return giveUp(new HeldException(e));
                 }
                 if (e instanceof NotExecutedException refused
                         && refused.outcome() instanceof Outcome.ReplayUnavailable) {
@@ -327,6 +382,20 @@ public final class BatchConsumer<M> {
                 }
                 throw e;
             }
+        }
+
+        private boolean giveUp(Exception reason) {
+            isGivingUp = true;
+            deadLetter.accept(message, reason);
+            return true;
+        }
+
+        /** A time far in the future, from a wrong clock, must not keep the messages behind this one waiting. */
+        private boolean isRecent() {
+            return Duration.between(source.sentAt().apply(message), Instant.now())
+                            .abs()
+                            .compareTo(HELD_PERIOD)
+                    < 0;
         }
 
         /** One handler class may do other work in each group, so only the program knows whether a skip is right. */
@@ -348,9 +417,9 @@ public final class BatchConsumer<M> {
             }
             // The other attempt may have ended while earlier messages ran.
             if (reserved == null || reserved.outcome() instanceof Outcome.InProgress) {
-                reserved = client.store().reserve(reservation);
+                reserved = client.store().reserve(reservation, kind);
             }
-            Result result = client.run(reservation, reserved, execution -> {
+            Result result = client.run(reservation, kind, reserved, execution -> {
                 hasBegun = true;
                 boolean holds = execution.grant().facts().holds();
                 holding.put(endpoint(), holds);

@@ -14,6 +14,7 @@ import holdfast.internal.Store;
 import holdfast.internal.ThreadContext;
 import holdfast.internal.TokenFile;
 import holdfast.internal.Warnings;
+import holdfast.internal.WorkKind;
 import java.nio.file.Path;
 import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
@@ -68,7 +69,7 @@ public final class HoldfastClient implements AutoCloseable {
      *     set {@link Disposition#RELEASED}.
      */
     public <X extends Throwable> Result run(Reservation reservation, Effect<X> effect) throws X {
-        return run(reservation, store.reserve(reservation), effect);
+        return run(reservation, WorkKind.REQUEST, store.reserve(reservation), effect);
     }
 
     /** Returns the record of a key. If a lost region may have granted it, this throws a {@link StoreException}. */
@@ -165,11 +166,12 @@ public final class HoldfastClient implements AutoCloseable {
         store.close(CLOSE_LIMIT);
     }
 
-    <X extends Throwable> Result run(Reservation reservation, Store.Reserved early, Effect<X> effect) throws X {
+    <X extends Throwable> Result run(Reservation reservation, WorkKind kind, Store.Reserved early, Effect<X> effect)
+            throws X {
         Store.Reserved reserved = early;
         if (reserved.grant() != null && !reserved.grant().start()) {
             // The grant has waited too long for its turn in a batch, or the process was paused.
-            reserved = store.reserve(reservation);
+            reserved = store.reserve(reservation, kind);
             if (reserved.grant() != null && !reserved.grant().start()) {
                 throw grantLate();
             }

@@ -3,6 +3,8 @@ package holdfast;
 import static holdfast.support.Jobs.job;
 import static org.assertj.core.api.Assertions.assertThat;
 
+import holdfast.internal.Logged;
+import holdfast.internal.ThreadContext;
 import holdfast.junit.HoldfastExtension;
 import holdfast.support.Jobs;
 import holdfast.support.ScriptedServer;
@@ -10,12 +12,19 @@ import holdfast.support.Waiting;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 
 @ExtendWith(HoldfastExtension.class)
 class BatchConsumerTest {
+    @RegisterExtension
+    final Logged logged = new Logged();
+
     private final List<String> effects = new ArrayList<>();
     private final List<String> dead = new ArrayList<>();
 
@@ -140,9 +149,39 @@ class BatchConsumerTest {
                 .hasSize(2)
                 .allSatisfy(error ->
                         assertThat(error).hasMessageContainingAll("releaseFor", "repeatable", "ctl key resolve"));
-        assertThat(errors.get(0))
-                .isInstanceOf(BatchConsumer.HeldException.class)
-                .hasRootCauseMessage("fails");
+        assertThat(errors).hasOnlyElementsOfType(BatchConsumer.HeldException.class);
+        assertThat(errors.get(0)).hasRootCauseMessage("fails");
+    }
+
+    @Test
+    void noMessageBeginsAfterAStop(HoldfastClient client) {
+        var consumer = new BatchConsumer<String>(
+                client, BatchConsumerTest::repeatable, (key, execution) -> effects.add(key), (key, error) -> {});
+        assertThat(consumer.consume(List.of("a", "b"), () -> !effects.isEmpty()).done())
+                .isOne();
+        assertThat(effects).containsExactly("a");
+        assertThat(Jobs.state(client, "b")).isEqualTo(KeyRecord.State.RELEASED);
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void failuresInARowPauseAQueueAndNoWorkWithinOtherWork(boolean isNested, HoldfastClient client) {
+        var consumer = new BatchConsumer<String>(
+                client, Jobs::job, (key, execution) -> failAt(key, key), (key, error) -> dead.add(key));
+        List<String> batch = IntStream.range(0, 20).mapToObj(String::valueOf).toList();
+        try (var request = isNested ? ThreadContext.enter(null) : null) {
+            BatchConsumer.Progress progress = consumer.consume(batch);
+            assertThat(progress.done() == batch.size()).isEqualTo(isNested);
+            assertThat(dead).isEqualTo(batch.subList(0, progress.done()));
+        }
+    }
+
+    @Test
+    void aFailedDeadLetterIsNamedInTheLog(HoldfastClient client) {
+        var consumer =
+                new BatchConsumer<String>(client, Jobs::job, (key, execution) -> {}, (key, error) -> failAt(key, key));
+        assertThat(consumer.consume(List.of("no key")).done()).isZero();
+        assertThat(logged.text()).contains("topic for dead letters exists");
     }
 
     private static Reservation repeatable(String key) {

@@ -6,6 +6,7 @@ import holdfast.Reservation;
 import holdfast.internal.Tasks;
 import holdfast.internal.Warnings;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
 import java.util.function.BiConsumer;
 import java.util.function.Function;
@@ -20,8 +21,9 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 /**
  * Passes the records of a poll to a {@link BatchConsumer}, and commits only those that are done.
  *
- * <p>Keep it in a field of the class that has the {@code @KafkaListener}, or make it the listener of a container that is
- * a bean. The starter then gives the container the ack mode {@code MANUAL}, and an error handler that skips no record.
+ * <p>Keep it in a field of the class that has the {@code @KafkaListener}, or make it the listener of a container that
+ * is a bean. The starter then gives the container the ack mode {@code MANUAL}, and an error handler that skips no
+ * record.
  */
 public final class IdempotentListener<K, V> implements BatchAcknowledgingMessageListener<K, V> {
     private final BatchConsumer<ConsumerRecord<K, V>> consumer;
@@ -58,8 +60,9 @@ public final class IdempotentListener<K, V> implements BatchAcknowledgingMessage
         }
         boolean maySkip = !ListenerContainers.skipsNothing();
         if (maySkip) {
-            Warnings.warn("the error handler of a container may skip records after a failed commit: keep the "
-                    + "IdempotentListener in a field of the class with the @KafkaListener, or make its container a bean");
+            Warnings.warn(
+                    "the error handler of a container may skip records after a failed commit: keep the "
+                            + "IdempotentListener in a field of the class with the @KafkaListener, or make its container a bean");
         }
         try {
             consume(records, acknowledgment);
@@ -72,7 +75,11 @@ public final class IdempotentListener<K, V> implements BatchAcknowledgingMessage
     }
 
     private void consume(List<ConsumerRecord<K, V>> records, Acknowledgment acknowledgment) {
-        BatchConsumer.Progress progress = consumer.consume(records, KafkaUtils.getConsumerGroupId());
+        var source = new BatchConsumer.Source<ConsumerRecord<K, V>>(
+                KafkaUtils.getConsumerGroupId(),
+                ListenerContainers::isStopping,
+                record -> Instant.ofEpochMilli(record.timestamp()));
+        BatchConsumer.Progress progress = consumer.consume(records, source);
         if (progress.done() == records.size()) {
             acknowledgment.acknowledge();
         } else {

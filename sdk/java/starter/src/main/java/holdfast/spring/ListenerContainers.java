@@ -22,6 +22,12 @@ final class ListenerContainers implements ApplicationListener<KafkaEvent> {
         });
     }
 
+    /** Whether the container of this thread waits for its listener to return, in order to stop. */
+    static boolean isStopping() {
+        MessageListenerContainer container = OF_THREAD.get();
+        return container != null && !container.isRunning();
+    }
+
     /** Whether the container of this thread delivers its records again after any exception. */
     static boolean skipsNothing() {
         return OF_THREAD.get() instanceof AbstractMessageListenerContainer<?, ?> container

@@ -15,6 +15,7 @@ record Broker(Program program, String address) {
             controller.quorum.voters=1@%2$s
             log.dirs=%3$s
             log.cleaner.dedupe.buffer.size=2097152
+            auto.create.topics.enable=false
             offsets.topic.replication.factor=1
             offsets.topic.num.partitions=1
             group.initial.rebalance.delay.ms=0
