@@ -131,6 +131,7 @@
       </activation>
       <modules>
         <module>conformance</module>
+        <module>conformance/kafka</module>
         <module>examples</module>
         <module>tests</module>
       </modules>
