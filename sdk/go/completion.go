@@ -29,6 +29,7 @@ const (
 	Released    Verdict = "released"    // A retry is executed; after a 401, 402 or 403, only with other credentials.
 	Unknown     Verdict = "unknown"     // The response is not stored. The lease expires, and the policy decides.
 	Unrecorded  Verdict = "unrecorded"  // Executed now, but the store has not confirmed this outcome.
+	Kept        Verdict = "kept"        // Not executed: the store has the event of a held webhook, and its sender may stop.
 	Unprotected Verdict = "unprotected" // Executed without the store, because the endpoint fails open.
 )
 

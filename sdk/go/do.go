@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 
+	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/running"
 )
 
@@ -15,12 +16,20 @@ import (
 // unless the operation is Repeatable. The ErrNotNow of a Do within effect, on its goroutine or with its context, releases
 // only the inner key.
 //
+// After a few held attempts in a row the store pauses the endpoint, or this process: new keys get a retryable [*Refusal]
+// until a trial succeeds. That does not apply with the context of a server's request, or of another execution.
+//
 // Once effect has succeeded Do returns no error, even if ctx has ended. If the store does not confirm the response
 // within 5 s, the verdict is [Unrecorded], and the client retries for five minutes.
 func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Context, *Execution) (Response, error)) (Result, error) {
 	// A shutdown must not close the client between the reservation and the execution.
 	defer c.tasks.add(nil)()
-	reservation, err := c.Reserve(ctx, op)
+	kind := pb.WorkKind_WORK_KIND_JOB
+	// A stranger could cause the failures that pause such work, and no queue would deliver it again.
+	if FromContext(ctx) != nil || running.IsOfRequest(ctx) {
+		kind = pb.WorkKind_WORK_KIND_UNSPECIFIED
+	}
+	reservation, err := c.reserveOperation(ctx, op, kind)
 	if err != nil {
 		return Result{}, err
 	}
@@ -34,10 +43,10 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	e.outer = FromContext(ctx)
 	var response Response
 	e.run(e.attach(ctx), func(ctx context.Context) { response, err = effect(ctx, e) }, func() {
-		e.leave(Lapse, causePanic, defaultRecordTimeout)
+		e.leave(e.dispositionOfPanic(), causePanic, defaultRecordTimeout)
 	})
 	disposition := cmp.Or(e.Disposition(), Store)
-	if _, inner := errors.AsType[innerNotNow](err); errors.Is(err, ErrNotNow) && !inner {
+	if isOwnNotNow(err) {
 		if disposition = Release; FromContext(ctx) != nil || running.IsOnStack() {
 			err = innerNotNow{err}
 		}
@@ -63,8 +72,3 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	}
 	return Result{response, verdict}, err
 }
-
-// innerNotNow is the [ErrNotNow] of an operation within another. It says nothing about what the outer one has executed.
-type innerNotNow struct{ error }
-
-func (e innerNotNow) Unwrap() error { return e.error }

@@ -20,7 +20,8 @@ var (
 	ErrNotClaimable = errors.New("holdfast: the key cannot be claimed")
 	// ErrNotFound means that the store has no record of a key.
 	ErrNotFound = errors.New("holdfast: the key has no record")
-	// ErrNotNow is returned or wrapped by the function of [Client.Do], to state that it has executed nothing.
+	// ErrNotNow is returned or wrapped by the function of [Client.Do], to state that it has executed nothing. A
+	// protected gRPC handler returns it too, one of net/http panics with it, and one of Gin passes it to c.Error.
 	ErrNotNow = errors.New("holdfast: not executed now")
 )
 

@@ -35,7 +35,8 @@ type exchange struct {
 	key, line string // The key in the store, empty if the request passes, and the key as it was sent.
 	scope     string // Empty if the key has none.
 
-	execution *Execution // Nil unless the request is executed under a grant.
+	execution *Execution   // Nil unless the request is executed under a grant.
+	delivery  *requestBody // Nil unless the request is a protected webhook, and its whole body is buffered.
 	call      reserveCall
 	epoch     string
 	completed time.Time // Of a replayed response.
@@ -190,6 +191,10 @@ func (x *exchange) describe(body []byte) *Refusal {
 		x.call.traceparent = trace
 	}
 	if x.Key.isWebhook() {
+		x.call.kind = pb.WorkKind_WORK_KIND_UNVERIFIED_WEBHOOK
+		if x.Key.isSigned() {
+			x.call.kind = pb.WorkKind_WORK_KIND_SIGNED_WEBHOOK
+		}
 		// Deliveries of one event may differ, so only their ids are compared.
 		x.call.fingerprint = &pb.Fingerprint{Kind: &pb.Fingerprint_Digest{Digest: make([]byte, sha256.Size)}}
 		return nil

@@ -54,12 +54,16 @@ type Execution struct {
 	settled     func()        // Lets a shutdown go on.
 	// Of a [Transport]: the statuses that it has received, and the keys of its unnamed calls that run or have succeeded.
 	received, calls sync.Map
+	// The child keys that a service has refused for the first time in this attempt, unless that is the first.
+	refusedKeys sync.Map
 }
 
 // step is the place of a context within an execution.
 type step struct {
 	execution *Execution
 	key       string // That of the execution, or a child key within [WithStep].
+	// What a child key was made of.
+	parent, name string
 }
 
 type stepKey struct{}
@@ -75,7 +79,7 @@ func WithStep(ctx context.Context, name string) context.Context {
 		running.WarnIfLost(ctx, "a step gets no child key, because its context has no execution: pass that of the request or job")
 		return ctx
 	}
-	return context.WithValue(ctx, stepKey{}, step{outer.execution, keys.Child(outer.key, name)})
+	return context.WithValue(ctx, stepKey{}, outer.child(name))
 }
 
 // ChildKey returns the key for the call of another service in one step. It is the same in every attempt.
@@ -92,11 +96,19 @@ func (e *Execution) Checkpoint(ctx context.Context, name string, data []byte) er
 // Remaining returns what is left of the lease. At zero another attempt may be running.
 func (e *Execution) Remaining() time.Duration { return e.grant.Remaining() }
 
-// SetDisposition is for applications that know more than their response shows. After a panic the key lapses anyway.
+// SetDisposition is for applications that know more than their response shows. It also applies after a panic.
 func (e *Execution) SetDisposition(d Disposition) { e.disposition.Store(int32(d)) }
 
 // Disposition returns what was set last.
 func (e *Execution) Disposition() Disposition { return Disposition(e.disposition.Load()) }
+
+// dispositionOfPanic is that of work which has left no response to store.
+func (e *Execution) dispositionOfPanic() Disposition {
+	if e.Disposition() == Release {
+		return Release
+	}
+	return Lapse
+}
 
 // execute starts a grant, or releases it. Exactly one of record and leave ends the execution.
 func (g *Grant) execute(workLimit time.Duration, caller http.Header) (*Execution, error) {
@@ -146,7 +158,7 @@ func (e *Execution) hasReceipt() bool {
 }
 
 func (e *Execution) attach(ctx context.Context) context.Context {
-	return context.WithValue(ctx, stepKey{}, step{e, e.Key})
+	return context.WithValue(ctx, stepKey{}, step{execution: e, key: e.Key})
 }
 
 // shield returns the context of a handler. It ends with that of the caller, but not before the outcome is known or the

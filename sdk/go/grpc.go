@@ -112,6 +112,11 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	ctx, cancel := execution.shield(ctx)
 	defer cancel()
 	execution.run(ctx, func(ctx context.Context) { reply, err = handler(ctx) }, func() { x.abortCall(body) })
+	if isOwnNotNow(err) {
+		execution.SetDisposition(Release)
+		marks.Set(pushbackHeader, fmt.Sprint(notNowPause.Milliseconds()))
+		err = status.Error(codes.Unavailable, notNowText)
+	}
 	ended := statusOf(err)
 	disposition := cmp.Or(execution.Disposition(), x.judgeCall(endOfCall(ctx, ended)))
 	// A handler whose context has ended has given up, like one that is cancelled.
@@ -150,7 +155,7 @@ func isRecorded(marks http.Header) bool {
 func (x *exchange) abortCall(body []byte) {
 	envelope, err := encodeCall(nil, statusOf(handlerFailed(0).grpcError()))
 	if err != nil || !x.mayStorePanic(true) {
-		x.die(causePanic)
+		x.die(http.Header{}, causePanic)
 		return
 	}
 	x.recorded(http.Header{}, x.keep(storeFailure, envelope, x.digestOfCall(body)))

@@ -74,5 +74,6 @@ func (x *exchange) judgeAnswer(a answer) Disposition {
 
 // mayStorePanic is false for a handler that has chosen another ending, or has a receipt.
 func (x *exchange) mayStorePanic(isCall bool) bool {
-	return x.storesPanic(isCall) && x.execution.Disposition() == ByOutcome && !x.execution.hasReceipt()
+	chosen := x.execution.Disposition()
+	return (chosen == Store || chosen == ByOutcome && x.storesPanic(isCall)) && !x.execution.hasReceipt()
 }

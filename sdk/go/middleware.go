@@ -112,7 +112,12 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 	if body.refusal != nil {
 		return x.refuse(body.refusal)
 	}
+	if x.Key.isWebhook() && len(body.bytes) <= x.MaxRequestBytes {
+		x.delivery = body
+	}
 	switch execution, replay, refusal := x.reserve(r.Context(), body.bytes); {
+	case refusal != nil && refusal.postponesEvent() && x.keepDelivery():
+		x.acknowledge(w)
 	case refusal != nil && refusal.Code == CodeKeyReused && isWebRequest(r):
 		return messageReused()
 	case refusal != nil:
@@ -133,6 +138,7 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 		recorder := newRecorder(x, execution, rest, wrapper{w, ctx})
 		execution.run(ctx, func(ctx context.Context) {
 			*r = *r.WithContext(ctx)
+			defer recorder.catchNotNow()
 			next.ServeHTTP(recorder, r)
 		}, recorder.abort)
 		recorder.finish()

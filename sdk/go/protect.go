@@ -103,13 +103,20 @@ func (x *exchange) recorded(header http.Header, done completion) {
 // leave ends an execution without a record, before its caller is answered, so that a retry finds the key that way.
 func (x *exchange) leave(header http.Header, d Disposition, cause string) {
 	verdict, err := x.execution.leave(d, cause, x.RecordTimeout)
+	x.keepDelivery()
 	x.report(verdict, err)
 	x.mark(header, verdict, completion{})
 }
 
-// die ends an execution that has no response. A panic stops no other goroutine, so the lease runs out.
-func (x *exchange) die(cause string) {
+// die ends an execution that has no response. A panic stops no other goroutine, so the lease runs out, unless the handler
+// has stated that nothing was executed.
+func (x *exchange) die(header http.Header, cause string) {
+	if x.execution.Disposition() == Release {
+		x.leave(header, Release, cause)
+		return
+	}
 	_, err := x.execution.leave(Lapse, cause, x.RecordTimeout)
+	x.keepDelivery()
 	x.report("died", err)
 }
 
@@ -147,6 +154,7 @@ func markFailure(header http.Header, isFailure bool) {
 func (x *exchange) redirectCall() reserveCall {
 	call := x.call
 	call.key, call.wait, call.repeatable = keys.Child(call.key, "redirect "+x.path()), 0, true
+	call.kind = pb.WorkKind_WORK_KIND_UNSPECIFIED
 	return call
 }
 

@@ -256,9 +256,9 @@ func (r *recorder) fail(needsStatus bool) {
 		r.endRelay(false)
 		r.x.report("failed-late", nil)
 	case r.state == relaying:
-		r.x.die(causeDisconnect)
+		r.x.die(http.Header{}, causeDisconnect)
 	case r.state == holding:
-		r.x.die(r.cause(0))
+		r.x.die(r.ResponseWriter.Header(), r.cause(0))
 		if needsStatus {
 			r.ResponseWriter.WriteHeader(http.StatusInternalServerError)
 		}

@@ -19,6 +19,13 @@ import (
 	"holdfast.invalid/holdfast/internal/rpc"
 )
 
+// worker names this process, so that the store can pause it alone if its attempts keep failing.
+var worker = func() string {
+	var random [8]byte
+	rand.Read(random[:])
+	return fmt.Sprintf("%x", random)
+}()
+
 // Operation is one use of a key. Key and Request are required.
 type Operation struct {
 	Tenant string // Default: that of the client.
@@ -55,10 +62,15 @@ type Reservation struct {
 // The error is a [*Refusal] if the store says no, and an [*Error] if it says nothing. A grant that arrives after ctx
 // has ended is released.
 func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error) {
+	return c.reserveOperation(ctx, op, pb.WorkKind_WORK_KIND_UNSPECIFIED)
+}
+
+func (c *Client) reserveOperation(ctx context.Context, op Operation, kind pb.WorkKind) (Reservation, error) {
 	call, err := op.encode(c.tenant)
 	if err != nil {
 		return Reservation{}, err
 	}
+	call.kind = kind
 	if ctx.Err() != nil {
 		return Reservation{}, abandoned(ctx, true)
 	}
@@ -160,6 +172,7 @@ type reserveCall struct {
 	lease, retention, wait time.Duration
 	caller                 []byte // Nil if the key belongs to nobody.
 	shared, repeatable     bool
+	kind                   pb.WorkKind
 	// Nothing is executed if the call fails, so a grant that the call leaves behind can be released.
 	failsClosed bool
 	// If the call fails, the gate decides whether its request runs.
@@ -176,15 +189,25 @@ type decision struct {
 	isGateOpen bool
 }
 
-func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
+// request has a new nonce.
+func (call reserveCall) request() *pb.ReserveRequest {
 	request := &pb.ReserveRequest{
 		Tenant: call.tenant, Key: call.key, Endpoint: call.endpoint, Fingerprint: call.fingerprint,
 		Nonce: []byte(rand.Text()), ClientVersion: call.client, WaitMs: new(rpc.Millis(call.wait)),
 		Caller: call.caller, Shared: call.shared, Repeatable: call.repeatable, CorrelationId: call.correlationID,
+		Kind: call.kind,
 	}
 	if call.lease != 0 {
 		request.LeaseMs = new(rpc.Millis(call.lease))
 	}
+	if call.kind == pb.WorkKind_WORK_KIND_JOB || call.kind == pb.WorkKind_WORK_KIND_SIGNED_WEBHOOK {
+		request.Worker = worker
+	}
+	return request
+}
+
+func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
+	request := call.request()
 	if call.passesGate {
 		ctx = rpc.FailingOpen(ctx)
 	}

@@ -30,6 +30,9 @@ const maxHosts = 1024
 // fencing token and trace are added too. Elsewhere it is random. Headers that the request has are kept. A second call
 // of one URL without a step is an error, unless the first has failed: the service would take it for a retry.
 //
+// If a service replays the 400, 404 or 422 with which it has refused an earlier attempt, the request is sent again under
+// the child key of "STEP#2", and so on up to "STEP#16".
+//
 // A request with a body is retried only if it has GetBody. If a request with a key gets no response, the error is an
 // [*Error], which is definite if nothing was ever sent. [KeyOf] returns its key.
 //
@@ -62,9 +65,12 @@ func (t *Transport) RoundTrip(original *http.Request) (response *http.Response, 
 		}
 	}
 	key := r.Header.Get(keyHeader)
-	if key == "" {
+	switch {
+	case key == "":
 		response, err = t.base().RoundTrip(r)
-	} else {
+	case isGenerated && s.execution != nil && s.execution.Number > 1:
+		response, key, err = t.sendStep(r, s.ofCall(r))
+	default:
 		response, err = t.sendWithRetries(r)
 	}
 	if err == nil {
@@ -136,15 +142,10 @@ func (t *Transport) base() http.RoundTripper {
 func withOperationHeaders(original *http.Request) (_ *http.Request, isGenerated bool) {
 	var added http.Header
 	s := stepOf(original.Context())
-	switch {
-	case s.execution == nil:
+	if s.execution == nil {
 		added = http.Header{keyHeader: {keys.Quote(keys.New())}}
-	case s.key != s.execution.Key:
-		added = s.execution.headers(s.key)
-	default:
-		u := original.URL
-		host := strings.TrimSuffix(strings.ToLower(u.Host), map[string]string{"http": ":80", "https": ":443"}[u.Scheme])
-		added = s.execution.Propagate(original.Method + " " + u.Scheme + "://" + host + cmp.Or(u.EscapedPath(), "/"))
+	} else {
+		added = s.execution.headers(s.ofCall(original).key)
 	}
 	// A request that follows a redirect is the same operation. http.Client builds it without the added headers.
 	if redirect := original.Response; redirect != nil && redirect.Request != nil {

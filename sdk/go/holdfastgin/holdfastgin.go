@@ -36,6 +36,10 @@ func (m mounted) handle(c *gin.Context) {
 	defer x.restore()
 	ctx := context.WithValue(c.Request.Context(), contextKey{}, c)
 	m.Handler(x).ServeHTTP(c.Writer, c.Request.WithContext(ctx))
+	// The middleware returns after a panic only if that was ErrNotNow.
+	if x.ending == panicked {
+		x.ending = postponed
+	}
 }
 
 // hasInnerRecovery reports whether Gin's recovery follows the middleware. It can swallow a panic without a trace, and
@@ -67,10 +71,14 @@ const (
 	panicked
 	unanswered // They have added an error, and written nothing.
 	answered
+	postponed // They have stated ErrNotNow, and the middleware has answered in their place.
 )
 
 // recorder is the writer of a protected request.
-type recorder interface{ NoteError(status int) }
+type recorder interface {
+	NoteError(status int)
+	AnswerNotNow(err error) bool
+}
 
 // exchange is one request. request and outer are those that the middleware has found.
 type exchange struct {
@@ -102,6 +110,10 @@ func (x *exchange) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	c.Next()
 	x.ending = answered
 	hasError := x.recorder != nil && len(c.Errors) > earlierErrors
+	if hasError && x.recorder.AnswerNotNow(c.Errors.Last().Err) {
+		x.ending = postponed
+		return
+	}
 	if hasError {
 		x.recorder.NoteError(x.inner.status)
 	}
@@ -121,7 +133,7 @@ func (x *exchange) restore() {
 	c := x.c
 	// The server removes the files of a form only from its own request.
 	x.request.MultipartForm = c.Request.MultipartForm
-	if x.ending == skipped {
+	if x.ending == skipped || x.ending == postponed {
 		c.Abort()
 	}
 	if x.inner == nil {
@@ -132,7 +144,7 @@ func (x *exchange) restore() {
 		c.Request = c.Request.WithContext(afterwards{x.request.Context(), context.WithoutCancel(c.Request.Context())})
 	}
 	switch {
-	case x.outer.Written():
+	case x.outer.Written(), x.ending == postponed:
 	// Compression sends the current status while the panic passes, before the recovery can set one.
 	case x.ending == panicked && x.recorder != nil:
 		x.outer.WriteHeader(http.StatusInternalServerError)

@@ -33,6 +33,7 @@ type ListKeysRequest struct {
 	Cause         string                 `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
 	SinceUnixMs   uint64                 `protobuf:"varint,9,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
 	UntilUnixMs   uint64                 `protobuf:"varint,10,opt,name=until_unix_ms,json=untilUnixMs,proto3" json:"until_unix_ms,omitempty"`
+	Kept          bool                   `protobuf:"varint,11,opt,name=kept,proto3" json:"kept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +138,13 @@ func (x *ListKeysRequest) GetUntilUnixMs() uint64 {
 	return 0
 }
 
+func (x *ListKeysRequest) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
+}
+
 type ListKeysResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keys          []*KeySummary          `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
@@ -202,6 +210,7 @@ type KeySummary struct {
 	BeganAtUnixMs   uint64                 `protobuf:"varint,9,opt,name=began_at_unix_ms,json=beganAtUnixMs,proto3" json:"began_at_unix_ms,omitempty"`
 	Cause           string                 `protobuf:"bytes,10,opt,name=cause,proto3" json:"cause,omitempty"`
 	Revision        *uint32                `protobuf:"varint,11,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	Kept            bool                   `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -311,6 +320,13 @@ func (x *KeySummary) GetRevision() uint32 {
 		return *x.Revision
 	}
 	return 0
+}
+
+func (x *KeySummary) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
 }
 
 type WatchKeysRequest struct {
@@ -689,7 +705,7 @@ var File_holdfast_v1_queries_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\n" +
-	"\x19holdfast/v1/queries.proto\x12\vholdfast.v1\x1a\x1eholdfast/v1/reservations.proto\"\xc3\x02\n" +
+	"\x19holdfast/v1/queries.proto\x12\vholdfast.v1\x1a\x1eholdfast/v1/reservations.proto\"\xd7\x02\n" +
 	"\x0fListKeysRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1e\n" +
@@ -703,11 +719,12 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\x05cause\x18\b \x01(\tR\x05cause\x12\"\n" +
 	"\rsince_unix_ms\x18\t \x01(\x04R\vsinceUnixMs\x12\"\n" +
 	"\runtil_unix_ms\x18\n" +
-	" \x01(\x04R\vuntilUnixMsB\b\n" +
+	" \x01(\x04R\vuntilUnixMs\x12\x12\n" +
+	"\x04kept\x18\v \x01(\bR\x04keptB\b\n" +
 	"\x06_limit\"S\n" +
 	"\x10ListKeysResponse\x12+\n" +
 	"\x04keys\x18\x01 \x03(\v2\x17.holdfast.v1.KeySummaryR\x04keys\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\xa6\x03\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\xba\x03\n" +
 	"\n" +
 	"KeySummary\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
@@ -721,7 +738,8 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\x10began_at_unix_ms\x18\t \x01(\x04R\rbeganAtUnixMs\x12\x14\n" +
 	"\x05cause\x18\n" +
 	" \x01(\tR\x05cause\x12\x1f\n" +
-	"\brevision\x18\v \x01(\rH\x00R\brevision\x88\x01\x01B\v\n" +
+	"\brevision\x18\v \x01(\rH\x00R\brevision\x88\x01\x01\x12\x12\n" +
+	"\x04kept\x18\f \x01(\bR\x04keptB\v\n" +
 	"\t_revision\"j\n" +
 	"\x10WatchKeysRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +

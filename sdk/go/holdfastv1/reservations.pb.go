@@ -21,6 +21,58 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type WorkKind int32
+
+const (
+	WorkKind_WORK_KIND_UNSPECIFIED        WorkKind = 0
+	WorkKind_WORK_KIND_JOB                WorkKind = 1
+	WorkKind_WORK_KIND_SIGNED_WEBHOOK     WorkKind = 2
+	WorkKind_WORK_KIND_UNVERIFIED_WEBHOOK WorkKind = 3
+)
+
+// Enum value maps for WorkKind.
+var (
+	WorkKind_name = map[int32]string{
+		0: "WORK_KIND_UNSPECIFIED",
+		1: "WORK_KIND_JOB",
+		2: "WORK_KIND_SIGNED_WEBHOOK",
+		3: "WORK_KIND_UNVERIFIED_WEBHOOK",
+	}
+	WorkKind_value = map[string]int32{
+		"WORK_KIND_UNSPECIFIED":        0,
+		"WORK_KIND_JOB":                1,
+		"WORK_KIND_SIGNED_WEBHOOK":     2,
+		"WORK_KIND_UNVERIFIED_WEBHOOK": 3,
+	}
+)
+
+func (x WorkKind) Enum() *WorkKind {
+	p := new(WorkKind)
+	*p = x
+	return p
+}
+
+func (x WorkKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (WorkKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_v1_reservations_proto_enumTypes[0].Descriptor()
+}
+
+func (WorkKind) Type() protoreflect.EnumType {
+	return &file_holdfast_v1_reservations_proto_enumTypes[0]
+}
+
+func (x WorkKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use WorkKind.Descriptor instead.
+func (WorkKind) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{0}
+}
+
 type Recorded int32
 
 const (
@@ -57,11 +109,11 @@ func (x Recorded) String() string {
 }
 
 func (Recorded) Descriptor() protoreflect.EnumDescriptor {
-	return file_holdfast_v1_reservations_proto_enumTypes[0].Descriptor()
+	return file_holdfast_v1_reservations_proto_enumTypes[1].Descriptor()
 }
 
 func (Recorded) Type() protoreflect.EnumType {
-	return &file_holdfast_v1_reservations_proto_enumTypes[0]
+	return &file_holdfast_v1_reservations_proto_enumTypes[1]
 }
 
 func (x Recorded) Number() protoreflect.EnumNumber {
@@ -70,7 +122,7 @@ func (x Recorded) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Recorded.Descriptor instead.
 func (Recorded) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{0}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{1}
 }
 
 type KeyState int32
@@ -118,11 +170,11 @@ func (x KeyState) String() string {
 }
 
 func (KeyState) Descriptor() protoreflect.EnumDescriptor {
-	return file_holdfast_v1_reservations_proto_enumTypes[1].Descriptor()
+	return file_holdfast_v1_reservations_proto_enumTypes[2].Descriptor()
 }
 
 func (KeyState) Type() protoreflect.EnumType {
-	return &file_holdfast_v1_reservations_proto_enumTypes[1]
+	return &file_holdfast_v1_reservations_proto_enumTypes[2]
 }
 
 func (x KeyState) Number() protoreflect.EnumNumber {
@@ -131,7 +183,7 @@ func (x KeyState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use KeyState.Descriptor instead.
 func (KeyState) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{2}
 }
 
 type Envelope struct {
@@ -419,6 +471,8 @@ type ReserveRequest struct {
 	Shared        bool                   `protobuf:"varint,11,opt,name=shared,proto3" json:"shared,omitempty"`
 	Repeatable    bool                   `protobuf:"varint,12,opt,name=repeatable,proto3" json:"repeatable,omitempty"`
 	CorrelationId string                 `protobuf:"bytes,13,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
+	Kind          WorkKind               `protobuf:"varint,14,opt,name=kind,proto3,enum=holdfast.v1.WorkKind" json:"kind,omitempty"`
+	Worker        string                 `protobuf:"bytes,15,opt,name=worker,proto3" json:"worker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -540,6 +594,20 @@ func (x *ReserveRequest) GetRepeatable() bool {
 func (x *ReserveRequest) GetCorrelationId() string {
 	if x != nil {
 		return x.CorrelationId
+	}
+	return ""
+}
+
+func (x *ReserveRequest) GetKind() WorkKind {
+	if x != nil {
+		return x.Kind
+	}
+	return WorkKind_WORK_KIND_UNSPECIFIED
+}
+
+func (x *ReserveRequest) GetWorker() string {
+	if x != nil {
+		return x.Worker
 	}
 	return ""
 }
@@ -2338,6 +2406,118 @@ func (*Checkpointed) Descriptor() ([]byte, []int) {
 	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{31}
 }
 
+type KeepRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reserve       *ReserveRequest        `protobuf:"bytes,1,opt,name=reserve,proto3" json:"reserve,omitempty"`
+	Delivery      *Request               `protobuf:"bytes,2,opt,name=delivery,proto3" json:"delivery,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeepRequest) Reset() {
+	*x = KeepRequest{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeepRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeepRequest) ProtoMessage() {}
+
+func (x *KeepRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeepRequest.ProtoReflect.Descriptor instead.
+func (*KeepRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *KeepRequest) GetReserve() *ReserveRequest {
+	if x != nil {
+		return x.Reserve
+	}
+	return nil
+}
+
+func (x *KeepRequest) GetDelivery() *Request {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
+}
+
+type KeepResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kept          bool                   `protobuf:"varint,1,opt,name=kept,proto3" json:"kept,omitempty"`
+	Acknowledge   bool                   `protobuf:"varint,2,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
+	Epoch         *Epoch                 `protobuf:"bytes,15,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeepResponse) Reset() {
+	*x = KeepResponse{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeepResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeepResponse) ProtoMessage() {}
+
+func (x *KeepResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeepResponse.ProtoReflect.Descriptor instead.
+func (*KeepResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *KeepResponse) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
+}
+
+func (x *KeepResponse) GetAcknowledge() bool {
+	if x != nil {
+		return x.Acknowledge
+	}
+	return false
+}
+
+func (x *KeepResponse) GetEpoch() *Epoch {
+	if x != nil {
+		return x.Epoch
+	}
+	return nil
+}
+
 type LookupRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
@@ -2348,7 +2528,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2540,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2553,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *LookupRequest) GetTenant() string {
@@ -2400,7 +2580,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2592,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2605,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *LookupResponse) GetRecord() *Record {
@@ -2459,7 +2639,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2471,7 +2651,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2484,7 +2664,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PeekResponse) GetOutcome() isPeekResponse_Outcome {
@@ -2588,7 +2768,7 @@ type InUse struct {
 
 func (x *InUse) Reset() {
 	*x = InUse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2600,7 +2780,7 @@ func (x *InUse) String() string {
 func (*InUse) ProtoMessage() {}
 
 func (x *InUse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2613,7 +2793,7 @@ func (x *InUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InUse.ProtoReflect.Descriptor instead.
 func (*InUse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
 }
 
 type Unused struct {
@@ -2627,7 +2807,7 @@ type Unused struct {
 
 func (x *Unused) Reset() {
 	*x = Unused{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2639,7 +2819,7 @@ func (x *Unused) String() string {
 func (*Unused) ProtoMessage() {}
 
 func (x *Unused) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2652,7 +2832,7 @@ func (x *Unused) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unused.ProtoReflect.Descriptor instead.
 func (*Unused) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Unused) GetConfirmed() bool {
@@ -2697,13 +2877,15 @@ type Record struct {
 	Path               string                 `protobuf:"bytes,17,opt,name=path,proto3" json:"path,omitempty"`
 	CorrelationId      string                 `protobuf:"bytes,18,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
 	Revision           *uint32                `protobuf:"varint,19,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	Delivery           *Request               `protobuf:"bytes,20,opt,name=delivery,proto3" json:"delivery,omitempty"`
+	Acknowledged       bool                   `protobuf:"varint,21,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2715,7 +2897,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2728,7 +2910,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Record) GetState() KeyState {
@@ -2864,6 +3046,20 @@ func (x *Record) GetRevision() uint32 {
 	return 0
 }
 
+func (x *Record) GetDelivery() *Request {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
+}
+
+func (x *Record) GetAcknowledged() bool {
+	if x != nil {
+		return x.Acknowledged
+	}
+	return false
+}
+
 type Event struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AtUnixMs      uint64                 `protobuf:"varint,1,opt,name=at_unix_ms,json=atUnixMs,proto3" json:"at_unix_ms,omitempty"`
@@ -2876,7 +3072,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2888,7 +3084,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2901,7 +3097,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Event) GetAtUnixMs() uint64 {
@@ -2946,7 +3142,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2958,7 +3154,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2971,7 +3167,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ClaimRequest) GetTenant() string {
@@ -3031,7 +3227,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3043,7 +3239,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3056,7 +3252,7 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ClaimResponse) GetOutcome() isClaimResponse_Outcome {
@@ -3134,7 +3330,7 @@ type Claimed struct {
 
 func (x *Claimed) Reset() {
 	*x = Claimed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3146,7 +3342,7 @@ func (x *Claimed) String() string {
 func (*Claimed) ProtoMessage() {}
 
 func (x *Claimed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3159,7 +3355,7 @@ func (x *Claimed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claimed.ProtoReflect.Descriptor instead.
 func (*Claimed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Claimed) GetGrant() *Granted {
@@ -3199,7 +3395,7 @@ type NotClaimable struct {
 
 func (x *NotClaimable) Reset() {
 	*x = NotClaimable{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3211,7 +3407,7 @@ func (x *NotClaimable) String() string {
 func (*NotClaimable) ProtoMessage() {}
 
 func (x *NotClaimable) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3224,7 +3420,7 @@ func (x *NotClaimable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotClaimable.ProtoReflect.Descriptor instead.
 func (*NotClaimable) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *NotClaimable) GetState() KeyState {
@@ -3253,7 +3449,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3265,7 +3461,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3278,7 +3474,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ResolveRequest) GetTenant() string {
@@ -3372,7 +3568,7 @@ type NotExecuted struct {
 
 func (x *NotExecuted) Reset() {
 	*x = NotExecuted{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3384,7 +3580,7 @@ func (x *NotExecuted) String() string {
 func (*NotExecuted) ProtoMessage() {}
 
 func (x *NotExecuted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3397,7 +3593,7 @@ func (x *NotExecuted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotExecuted.ProtoReflect.Descriptor instead.
 func (*NotExecuted) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
 }
 
 type ResolveResponse struct {
@@ -3414,7 +3610,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3426,7 +3622,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3439,7 +3635,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ResolveResponse) GetOutcome() isResolveResponse_Outcome {
@@ -3499,7 +3695,7 @@ type Resolved struct {
 
 func (x *Resolved) Reset() {
 	*x = Resolved{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3511,7 +3707,7 @@ func (x *Resolved) String() string {
 func (*Resolved) ProtoMessage() {}
 
 func (x *Resolved) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3524,7 +3720,7 @@ func (x *Resolved) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolved.ProtoReflect.Descriptor instead.
 func (*Resolved) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Resolved) GetState() KeyState {
@@ -3542,7 +3738,7 @@ type EpochsRequest struct {
 
 func (x *EpochsRequest) Reset() {
 	*x = EpochsRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3554,7 +3750,7 @@ func (x *EpochsRequest) String() string {
 func (*EpochsRequest) ProtoMessage() {}
 
 func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3567,7 +3763,7 @@ func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsRequest.ProtoReflect.Descriptor instead.
 func (*EpochsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
 }
 
 type EpochsResponse struct {
@@ -3580,7 +3776,7 @@ type EpochsResponse struct {
 
 func (x *EpochsResponse) Reset() {
 	*x = EpochsResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3592,7 +3788,7 @@ func (x *EpochsResponse) String() string {
 func (*EpochsResponse) ProtoMessage() {}
 
 func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3605,7 +3801,7 @@ func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsResponse.ProtoReflect.Descriptor instead.
 func (*EpochsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *EpochsResponse) GetPartitions() uint32 {
@@ -3631,7 +3827,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3643,7 +3839,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3656,7 +3852,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SessionRequest) GetCalls() []*SessionCall {
@@ -3682,6 +3878,7 @@ type SessionCall struct {
 	//	*SessionCall_Claim
 	//	*SessionCall_Resolve
 	//	*SessionCall_Peek
+	//	*SessionCall_Keep
 	Call          isSessionCall_Call `protobuf_oneof:"call"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3689,7 +3886,7 @@ type SessionCall struct {
 
 func (x *SessionCall) Reset() {
 	*x = SessionCall{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3701,7 +3898,7 @@ func (x *SessionCall) String() string {
 func (*SessionCall) ProtoMessage() {}
 
 func (x *SessionCall) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3714,7 +3911,7 @@ func (x *SessionCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionCall.ProtoReflect.Descriptor instead.
 func (*SessionCall) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SessionCall) GetId() uint64 {
@@ -3826,6 +4023,15 @@ func (x *SessionCall) GetPeek() *ReserveRequest {
 	return nil
 }
 
+func (x *SessionCall) GetKeep() *KeepRequest {
+	if x != nil {
+		if x, ok := x.Call.(*SessionCall_Keep); ok {
+			return x.Keep
+		}
+	}
+	return nil
+}
+
 type isSessionCall_Call interface {
 	isSessionCall_Call()
 }
@@ -3866,6 +4072,10 @@ type SessionCall_Peek struct {
 	Peek *ReserveRequest `protobuf:"bytes,18,opt,name=peek,proto3,oneof"`
 }
 
+type SessionCall_Keep struct {
+	Keep *KeepRequest `protobuf:"bytes,19,opt,name=keep,proto3,oneof"`
+}
+
 func (*SessionCall_Reserve) isSessionCall_Call() {}
 
 func (*SessionCall_Complete) isSessionCall_Call() {}
@@ -3884,6 +4094,8 @@ func (*SessionCall_Resolve) isSessionCall_Call() {}
 
 func (*SessionCall_Peek) isSessionCall_Call() {}
 
+func (*SessionCall_Keep) isSessionCall_Call() {}
+
 type SessionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Answers       []*SessionAnswer       `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
@@ -3894,7 +4106,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3906,7 +4118,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3919,7 +4131,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *SessionResponse) GetAnswers() []*SessionAnswer {
@@ -3950,6 +4162,7 @@ type SessionAnswer struct {
 	//	*SessionAnswer_Claim
 	//	*SessionAnswer_Resolve
 	//	*SessionAnswer_Peek
+	//	*SessionAnswer_Keep
 	//	*SessionAnswer_Failure
 	Answer        isSessionAnswer_Answer `protobuf_oneof:"answer"`
 	unknownFields protoimpl.UnknownFields
@@ -3958,7 +4171,7 @@ type SessionAnswer struct {
 
 func (x *SessionAnswer) Reset() {
 	*x = SessionAnswer{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3970,7 +4183,7 @@ func (x *SessionAnswer) String() string {
 func (*SessionAnswer) ProtoMessage() {}
 
 func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3983,7 +4196,7 @@ func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionAnswer.ProtoReflect.Descriptor instead.
 func (*SessionAnswer) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SessionAnswer) GetId() uint64 {
@@ -4081,6 +4294,15 @@ func (x *SessionAnswer) GetPeek() *PeekResponse {
 	return nil
 }
 
+func (x *SessionAnswer) GetKeep() *KeepResponse {
+	if x != nil {
+		if x, ok := x.Answer.(*SessionAnswer_Keep); ok {
+			return x.Keep
+		}
+	}
+	return nil
+}
+
 func (x *SessionAnswer) GetFailure() *Failure {
 	if x != nil {
 		if x, ok := x.Answer.(*SessionAnswer_Failure); ok {
@@ -4130,6 +4352,10 @@ type SessionAnswer_Peek struct {
 	Peek *PeekResponse `protobuf:"bytes,18,opt,name=peek,proto3,oneof"`
 }
 
+type SessionAnswer_Keep struct {
+	Keep *KeepResponse `protobuf:"bytes,19,opt,name=keep,proto3,oneof"`
+}
+
 type SessionAnswer_Failure struct {
 	Failure *Failure `protobuf:"bytes,20,opt,name=failure,proto3,oneof"`
 }
@@ -4152,6 +4378,8 @@ func (*SessionAnswer_Resolve) isSessionAnswer_Answer() {}
 
 func (*SessionAnswer_Peek) isSessionAnswer_Answer() {}
 
+func (*SessionAnswer_Keep) isSessionAnswer_Answer() {}
+
 func (*SessionAnswer_Failure) isSessionAnswer_Answer() {}
 
 type Failure struct {
@@ -4168,7 +4396,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4180,7 +4408,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4193,7 +4421,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Failure) GetCode() string {
@@ -4246,7 +4474,7 @@ type TopologyRequest struct {
 
 func (x *TopologyRequest) Reset() {
 	*x = TopologyRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4258,7 +4486,7 @@ func (x *TopologyRequest) String() string {
 func (*TopologyRequest) ProtoMessage() {}
 
 func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4271,7 +4499,7 @@ func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyRequest.ProtoReflect.Descriptor instead.
 func (*TopologyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{56}
 }
 
 type TopologyResponse struct {
@@ -4287,7 +4515,7 @@ type TopologyResponse struct {
 
 func (x *TopologyResponse) Reset() {
 	*x = TopologyResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4299,7 +4527,7 @@ func (x *TopologyResponse) String() string {
 func (*TopologyResponse) ProtoMessage() {}
 
 func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4312,7 +4540,7 @@ func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyResponse.ProtoReflect.Descriptor instead.
 func (*TopologyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TopologyResponse) GetPartitions() uint32 {
@@ -4360,7 +4588,7 @@ type TopologyNode struct {
 
 func (x *TopologyNode) Reset() {
 	*x = TopologyNode{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4372,7 +4600,7 @@ func (x *TopologyNode) String() string {
 func (*TopologyNode) ProtoMessage() {}
 
 func (x *TopologyNode) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4385,7 +4613,7 @@ func (x *TopologyNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyNode.ProtoReflect.Descriptor instead.
 func (*TopologyNode) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{56}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TopologyNode) GetNodeId() uint64 {
@@ -4423,7 +4651,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12-\n" +
 	"\aheaders\x18\x03 \x03(\v2\x13.holdfast.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\fR\x04body\x12\x18\n" +
-	"\apartial\x18\x05 \x01(\bR\apartial\"\xbf\x03\n" +
+	"\apartial\x18\x05 \x01(\bR\apartial\"\x82\x04\n" +
 	"\x0eReserveRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
@@ -4440,7 +4668,9 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\n" +
 	"repeatable\x18\f \x01(\bR\n" +
 	"repeatable\x12%\n" +
-	"\x0ecorrelation_id\x18\r \x01(\tR\rcorrelationIdB\v\n" +
+	"\x0ecorrelation_id\x18\r \x01(\tR\rcorrelationId\x12)\n" +
+	"\x04kind\x18\x0e \x01(\x0e2\x15.holdfast.v1.WorkKindR\x04kind\x12\x16\n" +
+	"\x06worker\x18\x0f \x01(\tR\x06workerB\v\n" +
 	"\t_lease_msB\n" +
 	"\n" +
 	"\b_wait_msB\a\n" +
@@ -4575,7 +4805,14 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"staleToken\x12(\n" +
 	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epochB\t\n" +
 	"\aoutcome\"\x0e\n" +
-	"\fCheckpointed\"9\n" +
+	"\fCheckpointed\"v\n" +
+	"\vKeepRequest\x125\n" +
+	"\areserve\x18\x01 \x01(\v2\x1b.holdfast.v1.ReserveRequestR\areserve\x120\n" +
+	"\bdelivery\x18\x02 \x01(\v2\x14.holdfast.v1.RequestR\bdelivery\"n\n" +
+	"\fKeepResponse\x12\x12\n" +
+	"\x04kept\x18\x01 \x01(\bR\x04kept\x12 \n" +
+	"\vacknowledge\x18\x02 \x01(\bR\vacknowledge\x12(\n" +
+	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epoch\"9\n" +
 	"\rLookupRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\"g\n" +
@@ -4594,7 +4831,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06Unused\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x18\n" +
 	"\ahealthy\x18\x02 \x01(\bR\ahealthy\x12\x1a\n" +
-	"\breleased\x18\x03 \x01(\bR\breleased\"\xfe\x05\n" +
+	"\breleased\x18\x03 \x01(\bR\breleased\"\xd4\x06\n" +
 	"\x06Record\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12/\n" +
@@ -4617,7 +4854,9 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x05cause\x18\x10 \x01(\tR\x05cause\x12\x12\n" +
 	"\x04path\x18\x11 \x01(\tR\x04path\x12%\n" +
 	"\x0ecorrelation_id\x18\x12 \x01(\tR\rcorrelationId\x12\x1f\n" +
-	"\brevision\x18\x13 \x01(\rH\x00R\brevision\x88\x01\x01B\v\n" +
+	"\brevision\x18\x13 \x01(\rH\x00R\brevision\x88\x01\x01\x120\n" +
+	"\bdelivery\x18\x14 \x01(\v2\x14.holdfast.v1.RequestR\bdelivery\x12\"\n" +
+	"\facknowledged\x18\x15 \x01(\bR\facknowledgedB\v\n" +
 	"\t_revision\"\x86\x01\n" +
 	"\x05Event\x12\x1c\n" +
 	"\n" +
@@ -4673,7 +4912,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"partitions\x12*\n" +
 	"\x06epochs\x18\x02 \x03(\v2\x12.holdfast.v1.EpochR\x06epochs\"@\n" +
 	"\x0eSessionRequest\x12.\n" +
-	"\x05calls\x18\x01 \x03(\v2\x18.holdfast.v1.SessionCallR\x05calls\"\xe1\x04\n" +
+	"\x05calls\x18\x01 \x03(\v2\x18.holdfast.v1.SessionCallR\x05calls\"\x91\x05\n" +
 	"\vSessionCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -4690,11 +4929,12 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06lookup\x18\x0f \x01(\v2\x1a.holdfast.v1.LookupRequestH\x00R\x06lookup\x121\n" +
 	"\x05claim\x18\x10 \x01(\v2\x19.holdfast.v1.ClaimRequestH\x00R\x05claim\x127\n" +
 	"\aresolve\x18\x11 \x01(\v2\x1b.holdfast.v1.ResolveRequestH\x00R\aresolve\x121\n" +
-	"\x04peek\x18\x12 \x01(\v2\x1b.holdfast.v1.ReserveRequestH\x00R\x04peekB\x06\n" +
+	"\x04peek\x18\x12 \x01(\v2\x1b.holdfast.v1.ReserveRequestH\x00R\x04peek\x12.\n" +
+	"\x04keep\x18\x13 \x01(\v2\x18.holdfast.v1.KeepRequestH\x00R\x04keepB\x06\n" +
 	"\x04call\"k\n" +
 	"\x0fSessionResponse\x124\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1a.holdfast.v1.SessionAnswerR\aanswers\x12\"\n" +
-	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\"\xdc\x04\n" +
+	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\"\x8d\x05\n" +
 	"\rSessionAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x128\n" +
 	"\areserve\x18\n" +
@@ -4708,7 +4948,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06lookup\x18\x0f \x01(\v2\x1b.holdfast.v1.LookupResponseH\x00R\x06lookup\x122\n" +
 	"\x05claim\x18\x10 \x01(\v2\x1a.holdfast.v1.ClaimResponseH\x00R\x05claim\x128\n" +
 	"\aresolve\x18\x11 \x01(\v2\x1c.holdfast.v1.ResolveResponseH\x00R\aresolve\x12/\n" +
-	"\x04peek\x18\x12 \x01(\v2\x19.holdfast.v1.PeekResponseH\x00R\x04peek\x120\n" +
+	"\x04peek\x18\x12 \x01(\v2\x19.holdfast.v1.PeekResponseH\x00R\x04peek\x12/\n" +
+	"\x04keep\x18\x13 \x01(\v2\x19.holdfast.v1.KeepResponseH\x00R\x04keep\x120\n" +
 	"\afailure\x18\x14 \x01(\v2\x14.holdfast.v1.FailureH\x00R\afailureB\b\n" +
 	"\x06answer\"\xae\x01\n" +
 	"\aFailure\x12\x12\n" +
@@ -4731,7 +4972,12 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\b_healthy\"A\n" +
 	"\fTopologyNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
-	"\aaddress\x18\x02 \x01(\tR\aaddress*c\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress*x\n" +
+	"\bWorkKind\x12\x19\n" +
+	"\x15WORK_KIND_UNSPECIFIED\x10\x00\x12\x11\n" +
+	"\rWORK_KIND_JOB\x10\x01\x12\x1c\n" +
+	"\x18WORK_KIND_SIGNED_WEBHOOK\x10\x02\x12 \n" +
+	"\x1cWORK_KIND_UNVERIFIED_WEBHOOK\x10\x03*c\n" +
 	"\bRecorded\x12\x18\n" +
 	"\x14RECORDED_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fRECORDED_ANSWER\x10\x01\x12\x15\n" +
@@ -4744,14 +4990,15 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x10KEY_STATE_LAPSED\x10\x03\x12\x1d\n" +
 	"\x19KEY_STATE_OUTCOME_UNKNOWN\x10\x04\x12\x16\n" +
 	"\x12KEY_STATE_RELEASED\x10\x05\x12\x17\n" +
-	"\x13KEY_STATE_COMPLETED\x10\x062\xd4\x06\n" +
+	"\x13KEY_STATE_COMPLETED\x10\x062\x91\a\n" +
 	"\fReservations\x12D\n" +
 	"\aReserve\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1c.holdfast.v1.ReserveResponse\x12G\n" +
 	"\bComplete\x12\x1c.holdfast.v1.CompleteRequest\x1a\x1d.holdfast.v1.CompleteResponse\x12D\n" +
 	"\aRelease\x12\x1b.holdfast.v1.ReleaseRequest\x1a\x1c.holdfast.v1.ReleaseResponse\x12A\n" +
 	"\x06Extend\x12\x1a.holdfast.v1.ExtendRequest\x1a\x1b.holdfast.v1.ExtendResponse\x12M\n" +
 	"\n" +
-	"Checkpoint\x12\x1e.holdfast.v1.CheckpointRequest\x1a\x1f.holdfast.v1.CheckpointResponse\x12A\n" +
+	"Checkpoint\x12\x1e.holdfast.v1.CheckpointRequest\x1a\x1f.holdfast.v1.CheckpointResponse\x12;\n" +
+	"\x04Keep\x12\x18.holdfast.v1.KeepRequest\x1a\x19.holdfast.v1.KeepResponse\x12A\n" +
 	"\x06Lookup\x12\x1a.holdfast.v1.LookupRequest\x1a\x1b.holdfast.v1.LookupResponse\x12>\n" +
 	"\x04Peek\x12\x1b.holdfast.v1.ReserveRequest\x1a\x19.holdfast.v1.PeekResponse\x12>\n" +
 	"\x05Claim\x12\x19.holdfast.v1.ClaimRequest\x1a\x1a.holdfast.v1.ClaimResponse\x12D\n" +
@@ -4772,185 +5019,197 @@ func file_holdfast_v1_reservations_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_reservations_proto_rawDescData
 }
 
-var file_holdfast_v1_reservations_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_holdfast_v1_reservations_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_holdfast_v1_reservations_proto_goTypes = []any{
-	(Recorded)(0),              // 0: holdfast.v1.Recorded
-	(KeyState)(0),              // 1: holdfast.v1.KeyState
-	(*Envelope)(nil),           // 2: holdfast.v1.Envelope
-	(*Header)(nil),             // 3: holdfast.v1.Header
-	(*Fingerprint)(nil),        // 4: holdfast.v1.Fingerprint
-	(*Request)(nil),            // 5: holdfast.v1.Request
-	(*ReserveRequest)(nil),     // 6: holdfast.v1.ReserveRequest
-	(*ReserveResponse)(nil),    // 7: holdfast.v1.ReserveResponse
-	(*Epoch)(nil),              // 8: holdfast.v1.Epoch
-	(*Granted)(nil),            // 9: holdfast.v1.Granted
-	(*FencingToken)(nil),       // 10: holdfast.v1.FencingToken
-	(*CheckpointData)(nil),     // 11: holdfast.v1.CheckpointData
-	(*Replay)(nil),             // 12: holdfast.v1.Replay
-	(*Mismatch)(nil),           // 13: holdfast.v1.Mismatch
-	(*OtherCaller)(nil),        // 14: holdfast.v1.OtherCaller
-	(*InProgress)(nil),         // 15: holdfast.v1.InProgress
-	(*OutcomeUnknown)(nil),     // 16: holdfast.v1.OutcomeUnknown
-	(*InDoubt)(nil),            // 17: holdfast.v1.InDoubt
-	(*Superseded)(nil),         // 18: holdfast.v1.Superseded
-	(*Expired)(nil),            // 19: holdfast.v1.Expired
-	(*Limited)(nil),            // 20: holdfast.v1.Limited
-	(*StaleToken)(nil),         // 21: holdfast.v1.StaleToken
-	(*CompleteRequest)(nil),    // 22: holdfast.v1.CompleteRequest
-	(*CompleteResponse)(nil),   // 23: holdfast.v1.CompleteResponse
-	(*Completed)(nil),          // 24: holdfast.v1.Completed
-	(*ReleaseRequest)(nil),     // 25: holdfast.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),    // 26: holdfast.v1.ReleaseResponse
-	(*Released)(nil),           // 27: holdfast.v1.Released
-	(*ExtendRequest)(nil),      // 28: holdfast.v1.ExtendRequest
-	(*ExtendResponse)(nil),     // 29: holdfast.v1.ExtendResponse
-	(*Extended)(nil),           // 30: holdfast.v1.Extended
-	(*CheckpointRequest)(nil),  // 31: holdfast.v1.CheckpointRequest
-	(*CheckpointResponse)(nil), // 32: holdfast.v1.CheckpointResponse
-	(*Checkpointed)(nil),       // 33: holdfast.v1.Checkpointed
-	(*LookupRequest)(nil),      // 34: holdfast.v1.LookupRequest
-	(*LookupResponse)(nil),     // 35: holdfast.v1.LookupResponse
-	(*PeekResponse)(nil),       // 36: holdfast.v1.PeekResponse
-	(*InUse)(nil),              // 37: holdfast.v1.InUse
-	(*Unused)(nil),             // 38: holdfast.v1.Unused
-	(*Record)(nil),             // 39: holdfast.v1.Record
-	(*Event)(nil),              // 40: holdfast.v1.Event
-	(*ClaimRequest)(nil),       // 41: holdfast.v1.ClaimRequest
-	(*ClaimResponse)(nil),      // 42: holdfast.v1.ClaimResponse
-	(*Claimed)(nil),            // 43: holdfast.v1.Claimed
-	(*NotClaimable)(nil),       // 44: holdfast.v1.NotClaimable
-	(*ResolveRequest)(nil),     // 45: holdfast.v1.ResolveRequest
-	(*NotExecuted)(nil),        // 46: holdfast.v1.NotExecuted
-	(*ResolveResponse)(nil),    // 47: holdfast.v1.ResolveResponse
-	(*Resolved)(nil),           // 48: holdfast.v1.Resolved
-	(*EpochsRequest)(nil),      // 49: holdfast.v1.EpochsRequest
-	(*EpochsResponse)(nil),     // 50: holdfast.v1.EpochsResponse
-	(*SessionRequest)(nil),     // 51: holdfast.v1.SessionRequest
-	(*SessionCall)(nil),        // 52: holdfast.v1.SessionCall
-	(*SessionResponse)(nil),    // 53: holdfast.v1.SessionResponse
-	(*SessionAnswer)(nil),      // 54: holdfast.v1.SessionAnswer
-	(*Failure)(nil),            // 55: holdfast.v1.Failure
-	(*TopologyRequest)(nil),    // 56: holdfast.v1.TopologyRequest
-	(*TopologyResponse)(nil),   // 57: holdfast.v1.TopologyResponse
-	(*TopologyNode)(nil),       // 58: holdfast.v1.TopologyNode
+	(WorkKind)(0),              // 0: holdfast.v1.WorkKind
+	(Recorded)(0),              // 1: holdfast.v1.Recorded
+	(KeyState)(0),              // 2: holdfast.v1.KeyState
+	(*Envelope)(nil),           // 3: holdfast.v1.Envelope
+	(*Header)(nil),             // 4: holdfast.v1.Header
+	(*Fingerprint)(nil),        // 5: holdfast.v1.Fingerprint
+	(*Request)(nil),            // 6: holdfast.v1.Request
+	(*ReserveRequest)(nil),     // 7: holdfast.v1.ReserveRequest
+	(*ReserveResponse)(nil),    // 8: holdfast.v1.ReserveResponse
+	(*Epoch)(nil),              // 9: holdfast.v1.Epoch
+	(*Granted)(nil),            // 10: holdfast.v1.Granted
+	(*FencingToken)(nil),       // 11: holdfast.v1.FencingToken
+	(*CheckpointData)(nil),     // 12: holdfast.v1.CheckpointData
+	(*Replay)(nil),             // 13: holdfast.v1.Replay
+	(*Mismatch)(nil),           // 14: holdfast.v1.Mismatch
+	(*OtherCaller)(nil),        // 15: holdfast.v1.OtherCaller
+	(*InProgress)(nil),         // 16: holdfast.v1.InProgress
+	(*OutcomeUnknown)(nil),     // 17: holdfast.v1.OutcomeUnknown
+	(*InDoubt)(nil),            // 18: holdfast.v1.InDoubt
+	(*Superseded)(nil),         // 19: holdfast.v1.Superseded
+	(*Expired)(nil),            // 20: holdfast.v1.Expired
+	(*Limited)(nil),            // 21: holdfast.v1.Limited
+	(*StaleToken)(nil),         // 22: holdfast.v1.StaleToken
+	(*CompleteRequest)(nil),    // 23: holdfast.v1.CompleteRequest
+	(*CompleteResponse)(nil),   // 24: holdfast.v1.CompleteResponse
+	(*Completed)(nil),          // 25: holdfast.v1.Completed
+	(*ReleaseRequest)(nil),     // 26: holdfast.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),    // 27: holdfast.v1.ReleaseResponse
+	(*Released)(nil),           // 28: holdfast.v1.Released
+	(*ExtendRequest)(nil),      // 29: holdfast.v1.ExtendRequest
+	(*ExtendResponse)(nil),     // 30: holdfast.v1.ExtendResponse
+	(*Extended)(nil),           // 31: holdfast.v1.Extended
+	(*CheckpointRequest)(nil),  // 32: holdfast.v1.CheckpointRequest
+	(*CheckpointResponse)(nil), // 33: holdfast.v1.CheckpointResponse
+	(*Checkpointed)(nil),       // 34: holdfast.v1.Checkpointed
+	(*KeepRequest)(nil),        // 35: holdfast.v1.KeepRequest
+	(*KeepResponse)(nil),       // 36: holdfast.v1.KeepResponse
+	(*LookupRequest)(nil),      // 37: holdfast.v1.LookupRequest
+	(*LookupResponse)(nil),     // 38: holdfast.v1.LookupResponse
+	(*PeekResponse)(nil),       // 39: holdfast.v1.PeekResponse
+	(*InUse)(nil),              // 40: holdfast.v1.InUse
+	(*Unused)(nil),             // 41: holdfast.v1.Unused
+	(*Record)(nil),             // 42: holdfast.v1.Record
+	(*Event)(nil),              // 43: holdfast.v1.Event
+	(*ClaimRequest)(nil),       // 44: holdfast.v1.ClaimRequest
+	(*ClaimResponse)(nil),      // 45: holdfast.v1.ClaimResponse
+	(*Claimed)(nil),            // 46: holdfast.v1.Claimed
+	(*NotClaimable)(nil),       // 47: holdfast.v1.NotClaimable
+	(*ResolveRequest)(nil),     // 48: holdfast.v1.ResolveRequest
+	(*NotExecuted)(nil),        // 49: holdfast.v1.NotExecuted
+	(*ResolveResponse)(nil),    // 50: holdfast.v1.ResolveResponse
+	(*Resolved)(nil),           // 51: holdfast.v1.Resolved
+	(*EpochsRequest)(nil),      // 52: holdfast.v1.EpochsRequest
+	(*EpochsResponse)(nil),     // 53: holdfast.v1.EpochsResponse
+	(*SessionRequest)(nil),     // 54: holdfast.v1.SessionRequest
+	(*SessionCall)(nil),        // 55: holdfast.v1.SessionCall
+	(*SessionResponse)(nil),    // 56: holdfast.v1.SessionResponse
+	(*SessionAnswer)(nil),      // 57: holdfast.v1.SessionAnswer
+	(*Failure)(nil),            // 58: holdfast.v1.Failure
+	(*TopologyRequest)(nil),    // 59: holdfast.v1.TopologyRequest
+	(*TopologyResponse)(nil),   // 60: holdfast.v1.TopologyResponse
+	(*TopologyNode)(nil),       // 61: holdfast.v1.TopologyNode
 }
 var file_holdfast_v1_reservations_proto_depIdxs = []int32{
-	3,  // 0: holdfast.v1.Envelope.headers:type_name -> holdfast.v1.Header
-	5,  // 1: holdfast.v1.Fingerprint.request:type_name -> holdfast.v1.Request
-	3,  // 2: holdfast.v1.Request.headers:type_name -> holdfast.v1.Header
-	4,  // 3: holdfast.v1.ReserveRequest.fingerprint:type_name -> holdfast.v1.Fingerprint
-	9,  // 4: holdfast.v1.ReserveResponse.granted:type_name -> holdfast.v1.Granted
-	12, // 5: holdfast.v1.ReserveResponse.replay:type_name -> holdfast.v1.Replay
-	13, // 6: holdfast.v1.ReserveResponse.mismatch:type_name -> holdfast.v1.Mismatch
-	15, // 7: holdfast.v1.ReserveResponse.in_progress:type_name -> holdfast.v1.InProgress
-	16, // 8: holdfast.v1.ReserveResponse.outcome_unknown:type_name -> holdfast.v1.OutcomeUnknown
-	17, // 9: holdfast.v1.ReserveResponse.in_doubt:type_name -> holdfast.v1.InDoubt
-	18, // 10: holdfast.v1.ReserveResponse.superseded:type_name -> holdfast.v1.Superseded
-	19, // 11: holdfast.v1.ReserveResponse.expired:type_name -> holdfast.v1.Expired
-	20, // 12: holdfast.v1.ReserveResponse.limited:type_name -> holdfast.v1.Limited
-	14, // 13: holdfast.v1.ReserveResponse.other_caller:type_name -> holdfast.v1.OtherCaller
-	8,  // 14: holdfast.v1.ReserveResponse.epoch:type_name -> holdfast.v1.Epoch
-	10, // 15: holdfast.v1.Granted.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 16: holdfast.v1.Granted.checkpoint:type_name -> holdfast.v1.CheckpointData
-	2,  // 17: holdfast.v1.Replay.envelope:type_name -> holdfast.v1.Envelope
-	10, // 18: holdfast.v1.Replay.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 19: holdfast.v1.OutcomeUnknown.checkpoint:type_name -> holdfast.v1.CheckpointData
-	1,  // 20: holdfast.v1.StaleToken.state:type_name -> holdfast.v1.KeyState
-	2,  // 21: holdfast.v1.CompleteRequest.envelope:type_name -> holdfast.v1.Envelope
-	24, // 22: holdfast.v1.CompleteResponse.completed:type_name -> holdfast.v1.Completed
-	8,  // 23: holdfast.v1.CompleteResponse.epoch:type_name -> holdfast.v1.Epoch
-	0,  // 24: holdfast.v1.Completed.recorded:type_name -> holdfast.v1.Recorded
-	2,  // 25: holdfast.v1.ReleaseRequest.refusal:type_name -> holdfast.v1.Envelope
-	27, // 26: holdfast.v1.ReleaseResponse.released:type_name -> holdfast.v1.Released
-	21, // 27: holdfast.v1.ReleaseResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 28: holdfast.v1.ReleaseResponse.epoch:type_name -> holdfast.v1.Epoch
-	30, // 29: holdfast.v1.ExtendResponse.extended:type_name -> holdfast.v1.Extended
-	21, // 30: holdfast.v1.ExtendResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 31: holdfast.v1.ExtendResponse.epoch:type_name -> holdfast.v1.Epoch
-	11, // 32: holdfast.v1.CheckpointRequest.checkpoint:type_name -> holdfast.v1.CheckpointData
-	33, // 33: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
-	21, // 34: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 35: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
-	39, // 36: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
-	8,  // 37: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
-	12, // 38: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
-	13, // 39: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
-	37, // 40: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
-	38, // 41: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
-	14, // 42: holdfast.v1.PeekResponse.other_caller:type_name -> holdfast.v1.OtherCaller
-	8,  // 43: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,  // 44: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
-	10, // 45: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 46: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
-	2,  // 47: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
-	40, // 48: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
-	10, // 49: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
-	43, // 50: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
-	44, // 51: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
-	20, // 52: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
-	8,  // 53: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
-	9,  // 54: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
-	1,  // 55: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
-	10, // 56: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
-	2,  // 57: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
-	46, // 58: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
-	48, // 59: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
-	21, // 60: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 61: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,  // 62: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
-	8,  // 63: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
-	52, // 64: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
-	6,  // 65: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
-	22, // 66: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
-	25, // 67: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
-	28, // 68: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
-	31, // 69: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
-	34, // 70: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
-	41, // 71: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
-	45, // 72: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
-	6,  // 73: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
-	54, // 74: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
-	7,  // 75: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
-	23, // 76: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
-	26, // 77: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
-	29, // 78: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
-	32, // 79: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
-	35, // 80: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
-	42, // 81: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
-	47, // 82: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
-	36, // 83: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
-	55, // 84: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
-	58, // 85: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
-	6,  // 86: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
-	22, // 87: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
-	25, // 88: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
-	28, // 89: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
-	31, // 90: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
-	34, // 91: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
-	6,  // 92: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
-	41, // 93: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
-	45, // 94: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
-	49, // 95: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
-	51, // 96: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
-	56, // 97: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
-	7,  // 98: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
-	23, // 99: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
-	26, // 100: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
-	29, // 101: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
-	32, // 102: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
-	35, // 103: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
-	36, // 104: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
-	42, // 105: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
-	47, // 106: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
-	50, // 107: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
-	53, // 108: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
-	57, // 109: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
-	98, // [98:110] is the sub-list for method output_type
-	86, // [86:98] is the sub-list for method input_type
-	86, // [86:86] is the sub-list for extension type_name
-	86, // [86:86] is the sub-list for extension extendee
-	0,  // [0:86] is the sub-list for field type_name
+	4,   // 0: holdfast.v1.Envelope.headers:type_name -> holdfast.v1.Header
+	6,   // 1: holdfast.v1.Fingerprint.request:type_name -> holdfast.v1.Request
+	4,   // 2: holdfast.v1.Request.headers:type_name -> holdfast.v1.Header
+	5,   // 3: holdfast.v1.ReserveRequest.fingerprint:type_name -> holdfast.v1.Fingerprint
+	0,   // 4: holdfast.v1.ReserveRequest.kind:type_name -> holdfast.v1.WorkKind
+	10,  // 5: holdfast.v1.ReserveResponse.granted:type_name -> holdfast.v1.Granted
+	13,  // 6: holdfast.v1.ReserveResponse.replay:type_name -> holdfast.v1.Replay
+	14,  // 7: holdfast.v1.ReserveResponse.mismatch:type_name -> holdfast.v1.Mismatch
+	16,  // 8: holdfast.v1.ReserveResponse.in_progress:type_name -> holdfast.v1.InProgress
+	17,  // 9: holdfast.v1.ReserveResponse.outcome_unknown:type_name -> holdfast.v1.OutcomeUnknown
+	18,  // 10: holdfast.v1.ReserveResponse.in_doubt:type_name -> holdfast.v1.InDoubt
+	19,  // 11: holdfast.v1.ReserveResponse.superseded:type_name -> holdfast.v1.Superseded
+	20,  // 12: holdfast.v1.ReserveResponse.expired:type_name -> holdfast.v1.Expired
+	21,  // 13: holdfast.v1.ReserveResponse.limited:type_name -> holdfast.v1.Limited
+	15,  // 14: holdfast.v1.ReserveResponse.other_caller:type_name -> holdfast.v1.OtherCaller
+	9,   // 15: holdfast.v1.ReserveResponse.epoch:type_name -> holdfast.v1.Epoch
+	11,  // 16: holdfast.v1.Granted.fencing:type_name -> holdfast.v1.FencingToken
+	12,  // 17: holdfast.v1.Granted.checkpoint:type_name -> holdfast.v1.CheckpointData
+	3,   // 18: holdfast.v1.Replay.envelope:type_name -> holdfast.v1.Envelope
+	11,  // 19: holdfast.v1.Replay.fencing:type_name -> holdfast.v1.FencingToken
+	12,  // 20: holdfast.v1.OutcomeUnknown.checkpoint:type_name -> holdfast.v1.CheckpointData
+	2,   // 21: holdfast.v1.StaleToken.state:type_name -> holdfast.v1.KeyState
+	3,   // 22: holdfast.v1.CompleteRequest.envelope:type_name -> holdfast.v1.Envelope
+	25,  // 23: holdfast.v1.CompleteResponse.completed:type_name -> holdfast.v1.Completed
+	9,   // 24: holdfast.v1.CompleteResponse.epoch:type_name -> holdfast.v1.Epoch
+	1,   // 25: holdfast.v1.Completed.recorded:type_name -> holdfast.v1.Recorded
+	3,   // 26: holdfast.v1.ReleaseRequest.refusal:type_name -> holdfast.v1.Envelope
+	28,  // 27: holdfast.v1.ReleaseResponse.released:type_name -> holdfast.v1.Released
+	22,  // 28: holdfast.v1.ReleaseResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	9,   // 29: holdfast.v1.ReleaseResponse.epoch:type_name -> holdfast.v1.Epoch
+	31,  // 30: holdfast.v1.ExtendResponse.extended:type_name -> holdfast.v1.Extended
+	22,  // 31: holdfast.v1.ExtendResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	9,   // 32: holdfast.v1.ExtendResponse.epoch:type_name -> holdfast.v1.Epoch
+	12,  // 33: holdfast.v1.CheckpointRequest.checkpoint:type_name -> holdfast.v1.CheckpointData
+	34,  // 34: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
+	22,  // 35: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	9,   // 36: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
+	7,   // 37: holdfast.v1.KeepRequest.reserve:type_name -> holdfast.v1.ReserveRequest
+	6,   // 38: holdfast.v1.KeepRequest.delivery:type_name -> holdfast.v1.Request
+	9,   // 39: holdfast.v1.KeepResponse.epoch:type_name -> holdfast.v1.Epoch
+	42,  // 40: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
+	9,   // 41: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
+	13,  // 42: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
+	14,  // 43: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
+	40,  // 44: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
+	41,  // 45: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
+	15,  // 46: holdfast.v1.PeekResponse.other_caller:type_name -> holdfast.v1.OtherCaller
+	9,   // 47: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
+	2,   // 48: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
+	11,  // 49: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
+	12,  // 50: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
+	3,   // 51: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
+	43,  // 52: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
+	6,   // 53: holdfast.v1.Record.delivery:type_name -> holdfast.v1.Request
+	11,  // 54: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
+	46,  // 55: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
+	47,  // 56: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
+	21,  // 57: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
+	9,   // 58: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
+	10,  // 59: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
+	2,   // 60: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
+	11,  // 61: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
+	3,   // 62: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
+	49,  // 63: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
+	51,  // 64: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
+	22,  // 65: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	9,   // 66: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
+	2,   // 67: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
+	9,   // 68: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
+	55,  // 69: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
+	7,   // 70: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
+	23,  // 71: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
+	26,  // 72: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
+	29,  // 73: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
+	32,  // 74: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
+	37,  // 75: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
+	44,  // 76: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
+	48,  // 77: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
+	7,   // 78: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
+	35,  // 79: holdfast.v1.SessionCall.keep:type_name -> holdfast.v1.KeepRequest
+	57,  // 80: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
+	8,   // 81: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
+	24,  // 82: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
+	27,  // 83: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
+	30,  // 84: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
+	33,  // 85: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
+	38,  // 86: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
+	45,  // 87: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
+	50,  // 88: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
+	39,  // 89: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
+	36,  // 90: holdfast.v1.SessionAnswer.keep:type_name -> holdfast.v1.KeepResponse
+	58,  // 91: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
+	61,  // 92: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
+	7,   // 93: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
+	23,  // 94: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
+	26,  // 95: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
+	29,  // 96: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
+	32,  // 97: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
+	35,  // 98: holdfast.v1.Reservations.Keep:input_type -> holdfast.v1.KeepRequest
+	37,  // 99: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
+	7,   // 100: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
+	44,  // 101: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
+	48,  // 102: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
+	52,  // 103: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
+	54,  // 104: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
+	59,  // 105: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
+	8,   // 106: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
+	24,  // 107: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
+	27,  // 108: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
+	30,  // 109: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
+	33,  // 110: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
+	36,  // 111: holdfast.v1.Reservations.Keep:output_type -> holdfast.v1.KeepResponse
+	38,  // 112: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
+	39,  // 113: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
+	45,  // 114: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
+	50,  // 115: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
+	53,  // 116: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
+	56,  // 117: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
+	60,  // 118: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
+	106, // [106:119] is the sub-list for method output_type
+	93,  // [93:106] is the sub-list for method input_type
+	93,  // [93:93] is the sub-list for extension type_name
+	93,  // [93:93] is the sub-list for extension extendee
+	0,   // [0:93] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_reservations_proto_init() }
@@ -4992,29 +5251,29 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*CheckpointResponse_Checkpointed)(nil),
 		(*CheckpointResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[34].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[36].OneofWrappers = []any{
 		(*PeekResponse_Replay)(nil),
 		(*PeekResponse_Mismatch)(nil),
 		(*PeekResponse_InUse)(nil),
 		(*PeekResponse_Unused)(nil),
 		(*PeekResponse_OtherCaller)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[37].OneofWrappers = []any{}
 	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[40].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[41].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[42].OneofWrappers = []any{
 		(*ClaimResponse_Claimed)(nil),
 		(*ClaimResponse_NotClaimable)(nil),
 		(*ClaimResponse_Limited)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[43].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[45].OneofWrappers = []any{
 		(*ResolveRequest_Executed)(nil),
 		(*ResolveRequest_NotExecuted)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[45].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[47].OneofWrappers = []any{
 		(*ResolveResponse_Resolved)(nil),
 		(*ResolveResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[50].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[52].OneofWrappers = []any{
 		(*SessionCall_Reserve)(nil),
 		(*SessionCall_Complete)(nil),
 		(*SessionCall_Release)(nil),
@@ -5024,8 +5283,9 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionCall_Claim)(nil),
 		(*SessionCall_Resolve)(nil),
 		(*SessionCall_Peek)(nil),
+		(*SessionCall_Keep)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[52].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[54].OneofWrappers = []any{
 		(*SessionAnswer_Reserve)(nil),
 		(*SessionAnswer_Complete)(nil),
 		(*SessionAnswer_Release)(nil),
@@ -5035,16 +5295,17 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionAnswer_Claim)(nil),
 		(*SessionAnswer_Resolve)(nil),
 		(*SessionAnswer_Peek)(nil),
+		(*SessionAnswer_Keep)(nil),
 		(*SessionAnswer_Failure)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[55].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[57].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_reservations_proto_rawDesc), len(file_holdfast_v1_reservations_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   57,
+			NumEnums:      3,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -6,9 +6,12 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
+	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/check"
 	"holdfast.invalid/holdfast/keys"
 )
@@ -48,8 +51,27 @@ func TestTheGuideWorksInANewProject(t *testing.T) {
 	answers := regexp.MustCompile(`(?s)201 Created.*?Idempotency-Status: (\w+).*?(\{.*?\})`).FindAllStringSubmatch(shell(project, curl+curl), -1)
 	check.Equal(t, len(answers), 2)
 	check.Equal(t, []string{answers[0][1], answers[1][1], answers[1][2]}, []string{"executed", "replayed", answers[0][2]})
-	check.OK(t, server.Process.Signal(syscall.SIGTERM))
-	check.OK(t, server.Wait())
+	stopUnderLoad(t, server, "http://"+address+"/charges")
 
 	shell(project, "mv gin.later gin.go\n"+scripts[3][1]+"go build")
+}
+
+// stopUnderLoad checks that a signal leaves no key of the guide's service unfinished.
+func stopUnderLoad(t *testing.T, server *exec.Cmd, address string) {
+	var callers sync.WaitGroup
+	var charges atomic.Int32
+	for range 8 {
+		callers.Go(func() {
+			for strings.HasPrefix(post(address, keys.New()), "201") {
+				charges.Add(1)
+			}
+		})
+	}
+	check.Eventually(t, func() bool { return charges.Load() > 50 })
+	check.OK(t, server.Process.Signal(syscall.SIGTERM))
+	check.OK(t, server.Wait())
+	callers.Wait()
+	for key, err := range store.Client(t).Keys(t.Context(), "shop", pb.KeyState_KEY_STATE_UNSPECIFIED) {
+		check.Equal(t, check.Must(key, err).State, pb.KeyState_KEY_STATE_COMPLETED)
+	}
 }

@@ -85,7 +85,7 @@ func randomHex(length int) string {
 }
 
 // scripted calls the driver with the context of its request, so a cancellation that reaches it fails the scenario.
-func scripted(driver string) http.HandlerFunc {
+func scripted(client *holdfast.Client, driver string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		ctx := r.Context()
 		execution := holdfast.FromContext(ctx)
@@ -98,11 +98,17 @@ func scripted(driver string) http.HandlerFunc {
 		if s.Checkpoint != nil {
 			check(execution.Checkpoint(ctx, s.Checkpoint.Name, []byte(s.Checkpoint.Data)))
 		}
-		if s.Throw {
-			panic("the script says so")
-		}
 		if s.Fate != "" {
 			execution.SetDisposition(dispositions[s.Fate])
+		}
+		switch {
+		case s.NotNow == "own":
+			panic(holdfast.ErrNotNow)
+		case s.NotNow == "inner":
+			_, err := client.Do(ctx, holdfast.Operation{Tenant: execution.Tenant, Key: execution.ChildKey("inner"), Request: 0}, notNow)
+			panic(err)
+		case s.Throw:
+			panic("the script says so")
 		}
 		for _, line := range s.Headers {
 			w.Header().Add(line[0], latin1(line[1]))

@@ -89,7 +89,7 @@ func main() {
 		protection := must(holdfast.NewMiddleware(client, m.options(c.Tenant)))
 		mux.Handle("POST /"+name+"/bare", m.wrap(protection, http.HandlerFunc(bare)))
 		mux.Handle("POST /"+name+"/transaction", m.wrap(protection, transaction(db)))
-		mux.Handle("/"+name+"/", m.wrap(protection, scripted(c.Driver)))
+		mux.Handle("/"+name+"/", m.wrap(protection, scripted(client, c.Driver)))
 	}
 	stopped, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()

@@ -64,7 +64,7 @@ func WarnIfLost(ctx context.Context, message string) {
 	mu.Lock()
 	logs := slices.Collect(maps.Keys(counts))
 	mu.Unlock()
-	if len(logs) == 0 || isOfRequest(ctx) && !IsOnStack() {
+	if len(logs) == 0 || IsOfRequest(ctx) && !IsOnStack() {
 		return
 	}
 	for _, log := range logs {
@@ -92,7 +92,8 @@ func hasFrame(function string) bool {
 	}
 }
 
-func isOfRequest(ctx context.Context) bool {
+// IsOfRequest reports whether a context is that of a request to an HTTP or gRPC server.
+func IsOfRequest(ctx context.Context) bool {
 	_, isCall := grpc.Method(ctx)
 	return isCall || Value(ctx, requestKey{}) != nil || Value(ctx, http.ServerContextKey) != nil
 }
