@@ -84,9 +84,13 @@ def background(command: list[str], log: Path, **options: Any) -> Generator[subpr
 @contextlib.contextmanager
 def holdfast(folder: Path, *arguments: str, ahead: str | None = None) -> Generator[str]:
     """Runs `holdfast` until it serves, and returns the first address that it prints. Its clock may be `ahead`."""
-    log, clock = folder / "holdfast.log", ["faketime", "-f", ahead] if ahead else []
-    environment = {**os.environ, "TMPDIR": str(folder), "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-    with background([*clock, os.environ["HOLDFAST_BIN"], *arguments], log, env=environment) as process:
+    log, environment = folder / "holdfast.log", {**os.environ, "TMPDIR": str(folder)}
+    if ahead:
+        # The program `faketime` would leave its shared memory behind when it is killed.
+        preload = subprocess.check_output(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"], text=True).strip()
+        environment |= {"LD_PRELOAD": preload, "FAKETIME": ahead}
+        environment |= {"FAKETIME_DONT_FAKE_MONOTONIC": "1", "FAKETIME_DISABLE_SHM": "1"}
+    with background([os.environ["HOLDFAST_BIN"], *arguments], log, env=environment) as process:
         eventually(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None)
         assert process.poll() is None, log.read_text()
         yield re.findall(r"127\.0\.0\.1:\d+", log.read_text())[0]

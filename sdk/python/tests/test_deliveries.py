@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import httpx
 import pytest
-from adapters import ADAPTERS, Script, Service
+from adapters import ADAPTERS, Answer, Script, Service
 from support import LIMIT, Received, Response, ctl, dev, eventually, recording, resolve_all, server
 from test_key_sources import SECRET, result, signed
 
@@ -92,15 +92,20 @@ def test_only_failed_webhooks_make_the_call_and_its_failure_changes_nothing(
 
 
 def test_an_event_that_was_held_for_an_hour_is_acknowledged_and_delivered_again(tmp_path: Path) -> None:
+    def deliver(service: Service, script: Script) -> Answer:
+        delivery = signed("stripe", "evt_1")
+        return service.post(script, None, body=delivery["body"], headers=delivery["headers"] | {"host": "shop"})
+
     with dev(tmp_path) as store, Client(store) as client:
-        assert Service("flask", store, client, **SIGNED).post(FAILS, None, **signed("stripe", "evt_1")).status == 500
+        service = Service("flask", store, client, **SIGNED)
+        assert deliver(service, FAILS).status == 500
         eventually(lambda: list(client.list_keys(state="outcome_unknown")))
-        assert result(Service("flask", store, client, **SIGNED).post(Script(), **signed("stripe", "evt_1"))) != "kept"
+        assert result(deliver(service, Script())) == "outcome-unknown"
     with dev(tmp_path, ahead="+2h") as store, Client(store) as client:
         ctl(store, "clock", "accept", "--reason", "test")
         for adapter in ADAPTERS:
             service = Service(adapter, store, client, **SIGNED)
-            answer = service.post(Script(), None, **signed("stripe", "evt_1"))
+            answer = deliver(service, Script())
             assert (answer.status, result(answer), answer.body) == (200, "kept", b"")
             assert (service.verdicts, service.executions) == (["outcome-unknown"], [])
         resolve_all(client)

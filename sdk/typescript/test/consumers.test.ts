@@ -71,6 +71,20 @@ test("a handler that threw is held, and its message is a dead letter that names 
   assert.equal(shown(await client.consume("not-held", 1, () => Promise.reject(new NotNow()))), "later not_now");
 });
 
+test("a held job of a sandboxed processor is delayed for longer with each delivery", async () => {
+  const fail = () => Promise.reject(new Error("it fails"));
+  const [charge, pauses] = [
+    processor(client, { key: (job) => job.data, lapseFor: [Error], waitMs: 10_000 }, fail),
+    [] as number[],
+  ];
+  const moveToDelayed = async (at: number) => void pauses.push(Math.round((at - Date.now()) / 1000));
+  for (const attemptsStarted of [1, 2, 3, 2000]) {
+    const job = { queueName: "sandbox", name: "charge", data: 7, attemptsStarted, moveToDelayed };
+    await assert.rejects(charge(job), { name: "DelayedError" });
+  }
+  assert.deepEqual(pauses, [4, 8, 16, 300]);
+});
+
 test("a result that has yet to do its work is an error, and completes no key", async () => {
   function* pay() {
     yield never();

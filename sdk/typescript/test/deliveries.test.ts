@@ -127,7 +127,12 @@ test("an event that was held for an hour is acknowledged, and delivered again af
 
   // The program `faketime` would stand between this test and the node, and pass no signal on.
   const preload = (await run("faketime", ["-m", "-f", "+0", "printenv", "LD_PRELOAD"])).stdout.trim();
-  const later = await startNode(`LD_PRELOAD=${preload}`, "FAKETIME=+2h", "FAKETIME_DONT_FAKE_MONOTONIC=1");
+  const later = await startNode(
+    `LD_PRELOAD=${preload}`,
+    "FAKETIME=+2h",
+    "FAKETIME_DONT_FAKE_MONOTONIC=1",
+    "FAKETIME_DISABLE_SHM=1",
+  );
   await later.ctl("clock", "accept", "--reason", "test");
   const [bodies, verdicts, hosts] = [[] as string[], [] as string[], [] as string[]];
   for (const service of Object.values(SERVICES)) {

@@ -21,6 +21,7 @@ import {
 import { retryDelayMs } from "../src/outgoing/advice.js";
 import { serve, startStore } from "./support.js";
 
+const jobs = new Client({ nodes: [(await startStore()).address], log() {} });
 const POST = { method: "POST", body: "100" };
 const quick = (options: FetchOptions = {}) => createFetch({ backoff: { baseMs: 1, capMs: 1 }, ...options });
 
@@ -204,8 +205,6 @@ async function provider(answers: number[], marks: Record<string, string> = { "id
   });
   return { url, stored, sent: () => sends.map(({ key }) => `${key}`.replaceAll('"', "")) };
 }
-
-const jobs = new Client({ nodes: [(await startStore()).address], log() {} });
 
 /** Makes one more attempt of a job. */
 async function attempt<T>(key: string, work: () => Promise<T>): Promise<T | undefined> {
