@@ -16,9 +16,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from pathlib import Path
 
 from . import incident, planted, scenario
-from .bug import Bug
+from .bug import NO_BUG, Bug
 from .clients import Clients
-from .soak import cost, faults, growth, kills, languages, latency, sagas
+from .soak import backlog, cost, faults, growth, kills, languages, latency, sagas
 from .soak.fleet import Setup
 from .soak.orders import SIZES
 from .store import single_node
@@ -48,6 +48,11 @@ _SOAKS = {
     "sagas": _Soak(sagas.run, 500, [(bug, 40, "list of effects") for bug in planted.SAGA_BUGS]),
     "languages": _Soak(languages.run, 5, [(planted.BUGS["replay"], 1, "there are 2 effects")]),
     "faults": _Soak(faults.run, 300, [(planted.TAKES_A_CUT_FOR_AN_OUTAGE, 30, "ran again")]),
+    "outage": _Soak(
+        backlog.run,
+        5000,
+        [(planted.LOSES_HELD_WORK, 50, "have never run"), (planted.REPEATS_HELD_WORK, 50, "more than once")],
+    ),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
     "cost": _Soak(cost.run, 1500, []),
     "growth": _Soak(growth.run, 10_000, []),
@@ -78,8 +83,11 @@ def _arguments() -> argparse.Namespace:
     soak.add_argument("--targets", nargs="+", choices=TARGETS, default=list(TARGETS))
     soak.add_argument("--rows", nargs="+", choices=faults.ROWS, default=[], help="of the table of faults")
     soak.add_argument("--bodies", nargs="+", choices=SIZES, default=[], help="of the table of cost")
+    soak.add_argument("--queues", nargs="+", choices=backlog.QUEUES, default=[], help="of the scenario outage")
     soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
-    soak.add_argument("--size", type=int, help="number of kills, sagas, rounds of keys, requests, or stored keys")
+    soak.add_argument(
+        "--size", type=int, help="number of kills, sagas, rounds of keys, requests, messages, or stored keys"
+    )
     arguments = parser.parse_args()
     if arguments.command == "incident" and arguments.bug and arguments.target != _PLANTED:
         repeat.error(f"--bug needs the target {_PLANTED}")
@@ -161,7 +169,8 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
             print(f"{name}, with a middleware that {bug.does}: {found if message in found else 'FAILED to find it'}")
             passed &= message in found
         print(f"{name}: to repeat it, run sdk/conformance/check soak --only {name} --seed {arguments.seed}")
-        setup = Setup(targets, folder, arguments.seed, rows=tuple(arguments.rows), bodies=tuple(arguments.bodies))
+        parts = {part: tuple(getattr(arguments, part)) for part in ("rows", "bodies", "queues")}
+        setup = Setup(targets, folder, arguments.seed, NO_BUG, **parts)
         figures = await _outcome(soak, setup, arguments.size or soak.size)
         print("\n".join(f"  {figure}: {value}" for figure, value in figures.items()))
         passed &= "FAILED" not in figures

@@ -18,6 +18,7 @@ from .effects import Effects
 from .processes import eventually
 from .scenario import Scenario, build_request
 from .store import REGION, TENANT
+from .targets import MOUNTS
 from .values import Object, Violation, child_key, difference, known_members, require, require_match, sha256, substitute
 
 #: How long a step may go without a new effect. Only a failing step takes that long.
@@ -26,7 +27,7 @@ _PATIENCE_S = 30
 _PLANTED_PATIENCE_S = 7
 #: No scenario has more effects, so a step that causes more would never end.
 _MAX_EFFECTS = 100
-_MODIFIERS = ("as", "expect", "until", "client", "of")
+_MODIFIERS = ("as", "expect", "until", "times", "client", "of")
 #: The record of a key after each ending, while a long lease would still last.
 _RECORDS: dict[str, Object] = {
     "stored": {"state": "completed"},
@@ -106,7 +107,8 @@ class Case:
         argument = step[action]
         match action:
             case "send":
-                await self._send(written)
+                for _ in range(step.get("times", 1)):
+                    await self._send(written)
             case "start":
                 self._start(argument, step["as"])
             case "finish":
@@ -132,6 +134,10 @@ class Case:
                 await self._warm(argument)
             case "seed":
                 await self._seed(argument, step.get("of", self._id))
+            case "resolve":
+                await self._resolve(argument, step.get("of", self._id))
+            case "redeliver":
+                await self._redeliver(argument, step["expect"])
             case "apply":
                 await self._bench.store.apply(argument)
             case "logs":
@@ -212,9 +218,10 @@ class Case:
         async def has_reached_all() -> bool:
             port, _, request = self._request(written)
             request.set_header("conformance-case", name)
+            key_header = "x-github-delivery" if request.header("x-github-delivery") else "idempotency-key"
             exchanges: list[wire.Exchange] = []
             for _ in range(2 * self._bench.server.target.workers - 1):
-                request.set_header("idempotency-key", secrets.token_hex(8))
+                request.set_header(key_header, secrets.token_hex(8))
                 exchanges.append(wire.Exchange(port, request))
             responses = await asyncio.gather(*(exchange.finish() for exchange in exchanges))
             has_store = all(r.status == 201 and r.header("idempotency-status") != "unprotected" for r in responses)
@@ -244,6 +251,18 @@ class Case:
         if written.get("then"):
             envelope = {"envelope": written["envelope"]} if "envelope" in written else {}
             await self._bench.store.call(written["then"], granted | envelope)
+
+    async def _resolve(self, verdict: str, key: str) -> None:
+        record = await self._bench.store.record(self._tenant, key)
+        require_match({"state": "outcome_unknown"}, record, "record")
+        call = {"tenant": self._tenant, "key": key, "fencing": record["fencing"], "verdict": verdict}
+        await self._bench.store.call("resolve", call | {"actor": "driver", "reason": "conformance"})
+
+    async def _redeliver(self, mount: str, expected: Object) -> None:
+        server = self._bench.server
+        port, secret = server.port_of(f"/{mount}/"), MOUNTS[mount]["webhook"]["secrets"][0]
+        ending = await self._bench.store.redeliver(self._tenant, MOUNTS[mount]["endpoint"], port, secret)
+        require_match(expected, ending, f"after {ending['text']!r}, the command")
 
     async def _until(self, holds: Callable[[], object], failure: str) -> None:
         async def polled() -> object:

@@ -72,7 +72,7 @@ class Link:
         url = urlsplit(request.target)
         name = url.path.split("/")[2]
         call: Object = request.json() or {member: values[0] for member, values in parse_qs(url.query).items()}
-        bug = self._bug_of(call.get("tenant") or url.path.split("/")[-1])
+        bug = self._bug_of(call.get("reserve", call).get("tenant") or url.path.split("/")[-1])
         name, answer = bug.call(name, call) or (name, None)
         if answer is not None:
             writer.write(wire.json_response(answer).encode())

@@ -14,6 +14,7 @@ _SUCCESS: dict[str, Object] = {
     "extend": {"outcome": "extended", "lease_ms": 2000},
     "release": {"outcome": "released"},
     "checkpoint": {"outcome": "checkpointed"},
+    "keep": {"kept": True, "acknowledge": False},
     "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 4_000_000_000_000},
 }
 _SHORTEST_LEASE_MS = 50
@@ -154,6 +155,10 @@ def _with_secret(call: Object) -> None:
     call["request"]["headers"].append(["x-api-key", f"{call['key']}-secret"])
 
 
+def _kept_with_secret(call: Object) -> None:
+    call["delivery"]["headers"].append(["x-note", f"{call['reserve']['key']}-secret"])
+
+
 def _with_analytics(request: Request) -> None:
     request.set_header("cookie", (request.header("cookie") or "").replace("_ga", "ga"))
 
@@ -210,6 +215,8 @@ _GRANT: Object = {
 
 LOSES_THE_DUPLICATE_FLAG = _outcome("does not pass possible_duplicate on", "granted", possible_duplicate=False)
 TAKES_A_CUT_FOR_AN_OUTAGE = Bug("takes a cut connection for an outage", faults={"cut": "store-down"})
+LOSES_HELD_WORK = _call("takes all held work for done", "resolve", lambda call: call.update(verdict="executed"))
+REPEATS_HELD_WORK = _call("runs all held work again", "resolve", lambda call: call.update(verdict="not_executed"))
 _RANDOM_STEP_KEYS = Bug("makes a new key for each call of a step", report=lambda r: r.update(key=secrets.token_hex(8)))
 _SKIPS_AN_UNDO = _saga_writes(
     "counts an undo before it ran", lambda state: "refused" in state and state.update(undone=state.get("undone", 0) + 1)
@@ -401,4 +408,25 @@ BUGS: dict[str, Bug] = {
     "job-repeated": LOSES_THE_DUPLICATE_FLAG,
     "endings-of-messages": _forgets("releases the key of a message that was handled"),
     "message-repeated": LOSES_THE_DUPLICATE_FLAG,
+    "webhook-kept": _call("keeps a secret with a delivery", "keep", _kept_with_secret),
+    "webhook-kept-later": _skipped("keeps only the deliveries that it has executed", "keep"),
+    "webhook-not-kept": _call(
+        "sends each delivery to the store",
+        "complete",
+        lambda call: call["envelope"]["headers"].append(["x-github-event", f"{call['key']}-event"]),
+    ),
+    "webhook-kept-forgery": _call(
+        "takes every delivery for a signed one", "keep", lambda call: call["reserve"].update(kind="signed_webhook")
+    ),
+    "webhook-redelivered": _call(
+        "keeps a path without its query",
+        "keep",
+        lambda call: call["delivery"].update(path=call["delivery"]["path"].partition("?")[0]),
+    ),
+    "webhook-paused": _call("names no worker", "reserve", lambda call: call.pop("worker", None)),
+    "never-paused": _call(
+        "takes a request for a job", "reserve", lambda call: call.update(kind="job", worker="0" * 16)
+    ),
+    "handler-not-now": _skipped("holds the key after `NotNow`", "release"),
+    "handler-released": _skipped("overrules the disposition after an exception", "release"),
 }

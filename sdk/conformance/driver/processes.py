@@ -122,6 +122,16 @@ class Process:
         if not await eventually(is_decided, START_LIMIT_S) or not self.is_running():
             raise RuntimeError(f"{self.log.stem} did not start:\n{self.log.read_text(errors='replace')[-2000:]}")
 
+    async def start_until(self, text: str) -> None:
+        """Starts the command, and waits until this run of it has printed a text."""
+        earlier_bytes = self.log.stat().st_size if self.log.exists() else 0
+
+        async def has_printed() -> bool:
+            return text.encode() in self.log.read_bytes()[earlier_bytes:]
+
+        self.start()
+        await self.wait_until(has_printed)
+
     def terminate(self) -> None:
         """Sends SIGTERM to the first process, as a process manager does."""
         if self._child:

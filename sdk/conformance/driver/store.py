@@ -5,6 +5,7 @@ import base64
 import json
 import os
 import subprocess
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import quote
@@ -136,6 +137,15 @@ class Store:
         async with self._applying:
             await output_of(_program(), "ctl", "policy", "apply", "--shorten", *flags, *files)
 
+    async def redeliver(self, tenant: str, endpoint: str, port: int, secret: str) -> Object:
+        """Sends the kept events of an endpoint to a server. Returns the `status` and the `text` of the command."""
+        with tempfile.NamedTemporaryFile("w") as secret_file:
+            print(secret, file=secret_file, flush=True)
+            command = [_program(), "ctl", f"--address=http://{HOST}:{self.nodes[0].port}", "key", "redeliver", tenant]
+            flags = ["--endpoint", endpoint, "--to", f"http://{HOST}:{port}", "--secret-file", secret_file.name]
+            run = await asyncio.to_thread(subprocess.run, [*command, *flags], capture_output=True, text=True)
+        return {"status": run.returncode, "text": run.stdout + run.stderr}
+
     async def call(self, name: str, body: Object) -> Object:
         """Calls the HTTP API. Raises `RuntimeError` unless the answer is 200."""
         request = Request("POST", f"/v1/{name}", headers=list(JSON), body=json.dumps(body).encode())
@@ -144,12 +154,33 @@ class Store:
             raise RuntimeError(f"the store answered {name} with {response.status}: {response.body!r}")
         return response.json()
 
+    async def keys(self, tenant: str, state: str) -> list[Object]:
+        """Returns the summaries of all keys in a state. Raises `RuntimeError` unless each answer is 200."""
+        keys: list[Object] = []
+        after = ""
+        while True:
+            target = f"/v1/keys/{tenant}?state={state}&limit=1000{after}"
+            response = await send(self.nodes[0].port, Request("GET", target))
+            if response.status != 200:
+                raise RuntimeError(f"the store answered {target} with {response.status}: {response.body!r}")
+            page: Object = response.json()
+            keys += page["keys"]
+            if not page.get("next"):
+                return keys
+            after = f"&after={quote(page['next'], safe='')}"
+
     async def record(self, tenant: str, key: str) -> Object:
-        """Returns the record of a key, with the data of its checkpoint as `text`; empty if the call fails."""
+        """Returns the record of a key; empty if the call fails.
+
+        Its checkpoint and its delivery have their data as `text`, and the delivery's `headers` are an object.
+        """
         response = await send(self.nodes[0].port, Request("GET", f"/v1/keys/{tenant}/{quote(key, safe='')}"))
         if response.status == 404:
             return {"state": "absent"}
         record: Object = response.json() if response.status == 200 and response.complete else {}
         if checkpoint := record.get("checkpoint"):
             checkpoint["text"] = base64.b64decode(checkpoint["data_base64"]).decode()
+        if delivery := record.get("delivery"):
+            delivery["text"] = base64.b64decode(delivery["body_base64"]).decode(errors="replace")
+            delivery["headers"] = dict(delivery["headers"])
         return record

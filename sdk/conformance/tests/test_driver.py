@@ -4,11 +4,13 @@ import asyncio
 import json
 import random
 import unittest
+from collections import Counter
 from typing import Any
 
 from driver import scenario, wire
 from driver.planted import BUGS
 from driver.processes import REPOSITORY
+from driver.soak.backlog import check_effects, check_recovery
 from driver.soak.caller import CLOSED, OPEN, Answers
 from driver.soak.kills import Operation
 from driver.soak.sagas import Plan
@@ -110,6 +112,17 @@ class Checkers(unittest.TestCase):
         self.assertIn("fails open got 1 x 500", violations(OPEN, "500"))
         self.assertIn("fails closed got 1 x 503", violations(CLOSED, "503"))
         self.assertIn("late got 1 x 503", violations(OPEN, "503", new="503"))
+
+    def test_a_backlog_after_an_outage(self) -> None:
+        messages = [f"m{number}" for number in range(40)]
+        sent = set(messages)
+        check_recovery(sent, Counter(messages[27:]), messages[:28], in_work=3)
+        self.assertRaisesRegex(Violation, "29 keys", check_recovery, sent, Counter(messages[27:]), messages[:29], 3)
+        self.assertRaisesRegex(Violation, "not done", check_recovery, sent, Counter(messages[29:]), messages[:28], 3)
+        check_effects(sent, Counter(messages))
+        broken = {"never run": messages[1:], "more than once": ["m1", *messages[1:]], "never sent": [*messages, "x"]}
+        for message, rows in broken.items():
+            self.assertRaisesRegex(Violation, message, check_effects, sent, Counter(rows))
 
     def test_histories_of_a_saga(self) -> None:
         plan, problem = Plan(["a", "b", "c"], "c", True), {"code": "saga-refused", "step": "c"}

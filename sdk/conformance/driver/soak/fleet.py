@@ -32,6 +32,8 @@ class Setup:
     rows: tuple[str, ...] = ()
     #: The sizes in the table of cost. Without any, all are measured.
     bodies: tuple[str, ...] = ()
+    #: The queues of the scenario `outage`. Without any, all run.
+    queues: tuple[str, ...] = ()
 
 
 class Fleet:

@@ -15,10 +15,24 @@ from ..wire import HOST
 class Postgres(Process):
     """Each session is a child process, in a group of its own."""
 
-    def __init__(self, command: list[str | Path], log: Path) -> None:
-        port = free_port()
-        super().__init__([*command, "-h", HOST, "-p", str(port), "-k", ""], log)
-        self.url = f"postgresql://{HOST}:{port}/postgres?user=postgres&sslmode=disable"
+    def __init__(self, command: list[str | Path], psql: Path, log: Path) -> None:
+        self._port = free_port()
+        self._psql = psql
+        super().__init__([*command, "-h", HOST, "-p", str(self._port), "-k", ""], log)
+        self.url = self.url_of("postgres")
+
+    def url_of(self, role: str) -> str:
+        """Returns the URL with which a role connects."""
+        return f"postgresql://{HOST}:{self._port}/postgres?user={role}&sslmode=disable"
+
+    async def serve(self) -> None:
+        """Starts the server, also after `kill`, and waits until it accepts connections."""
+        await self.start_until("ready to accept")
+
+    async def query(self, statements: str) -> list[str]:
+        """Returns a line for each row of the result."""
+        flags = ["--no-psqlrc", "--no-align", "--tuples-only", "--command", statements]
+        return (await output_of(self._psql, self.url, *flags)).splitlines()
 
     def pids(self) -> list[int]:
         """Returns the ids of the server and its children."""
@@ -48,16 +62,11 @@ async def running(log: Path) -> AsyncGenerator[Postgres]:
             user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
         flags = ["--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale"]
         await output_of(*user, initdb, *flags, folder)
-        server = Postgres([*user, programs / "postgres", "-D", folder], log)
-
-        async def is_ready() -> bool:
-            return "ready to accept" in log.read_text()
-
+        server = Postgres([*user, programs / "postgres", "-D", folder], programs / "psql", log)
         try:
-            server.start()
-            await server.wait_until(is_ready)
+            await server.serve()
             tables = (REPOSITORY / "docs/guides/receipts.md").read_text().partition("```sql")[2].partition("```")[0]
-            await output_of(programs / "psql", server.url, "--command", tables)
+            await server.query(tables)
             yield server
         finally:
             server.kill()
