@@ -42,6 +42,7 @@ pub(crate) fn reserve() -> KeyCommand {
             doubt: Doubt::Settled,
             expected_token: None,
             request: None,
+            worker: None,
         })),
     }
 }

@@ -473,6 +473,30 @@ groups:
           description: "Their requests may have run, and their retries are refused. Find out, and resolve them."
           runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
 
+      - alert: HoldfastWorkPaused
+        # A few bad messages pause their queue for seconds.
+        expr: max by (tenant, endpoint) (holdfast_pauses) > 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "work on {{ $labels.endpoint }} of {{ $labels.tenant }} is paused"
+          description: "Its attempts keep failing, so its jobs or webhooks wait. Remove the cause that the held keys show."
+          runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+
+      - alert: HoldfastEventsKept
+        # Its sender usually delivers a younger event again by itself.
+        expr: >-
+          max by (tenant, endpoint) (holdfast_events_kept)
+          and max by (tenant, endpoint) (holdfast_oldest_kept_event_age_seconds) > 3600
+        for: 1m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "events on {{ $labels.endpoint }} of {{ $labels.tenant }} that have not run: {{ $value }}"
+          description: "Their sender may never deliver them again. Resolve their keys, and run `holdfast ctl key redeliver`."
+          runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+
       - alert: HoldfastKeysReused
         expr: sum by (tenant, endpoint) (increase(holdfast_modified_replay_alarms_total[15m])) > 0
         labels:

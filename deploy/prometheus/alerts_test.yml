@@ -345,6 +345,36 @@ tests:
       - { alertname: HoldfastOutcomesUnknown, eval_time: 45m, exp_alerts: [] }
       - { alertname: HoldfastKeysReused, eval_time: 45m, exp_alerts: [] }
 
+  - name: a short and a long pause, and events that wait for over an hour
+    interval: 1m
+    input_series:
+      - series: holdfast_pauses{job="holdfast", instance="pay-1", tenant="shop", endpoint="hooks"}
+        values: 1x3 stale _x5 2x20 stale
+      - series: holdfast_events_kept{job="holdfast", instance="pay-1", tenant="shop", endpoint="hooks"}
+        values: 3x70 stale
+      - series: holdfast_oldest_kept_event_age_seconds{job="holdfast", instance="pay-1", tenant="shop", endpoint="hooks"}
+        values: 0+60x70 stale
+    alert_rule_test:
+      - { alertname: HoldfastWorkPaused, eval_time: 12m, exp_alerts: [] }
+      - alertname: HoldfastWorkPaused
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: ticket, tenant: shop, endpoint: hooks }
+            exp_annotations:
+              summary: work on hooks of shop is paused
+              description: Its attempts keep failing, so its jobs or webhooks wait. Remove the cause that the held keys show.
+              runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+      - { alertname: HoldfastEventsKept, eval_time: 59m, exp_alerts: [] }
+      - alertname: HoldfastEventsKept
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: { severity: ticket, tenant: shop, endpoint: hooks }
+            exp_annotations:
+              summary: "events on hooks of shop that have not run: 3"
+              description: Their sender may never deliver them again. Resolve their keys, and run `holdfast ctl key redeliver`.
+              runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+      - { alertname: HoldfastEventsKept, eval_time: 80m, exp_alerts: [] }
+
   - name: a review that becomes overdue and is then signed, which one node does not learn
     interval: 1m
     input_series:

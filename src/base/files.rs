@@ -49,6 +49,19 @@ pub(crate) fn read_text(path: &Path, most: u64) -> Result<String, TextError> {
     read_text_from(file, path, most)
 }
 
+/// Reads the signing secrets of a webhook, one on each line.
+pub(crate) fn read_secrets(path: &Path) -> Result<Vec<String>, String> {
+    // Maximum size of a file with secrets, in bytes. Each secret costs one MAC of every delivery.
+    const MAX_SECRETS_BYTES: u64 = 4_096;
+    let text = read_text(path, MAX_SECRETS_BYTES).map_err(|error| error.to_string())?;
+    let secrets = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
+    // Anybody can guess a comment, so it must not count as a secret.
+    if secrets.clone().any(|line| line.starts_with('#')) {
+        return Err(format!("{}: a line begins with #: write only secrets", path.display()));
+    }
+    Ok(secrets.map(str::to_owned).collect())
+}
+
 /// Like [`read_text`], from a source that errors name as `path`.
 ///
 /// # Errors

@@ -14,6 +14,7 @@ mod runs;
 mod setup;
 mod traces;
 mod traffic;
+mod work;
 
 use std::ops::RangeInclusive;
 
@@ -31,6 +32,7 @@ pub use self::runs::*;
 pub(crate) use self::setup::*;
 pub(crate) use self::traces::*;
 pub(crate) use self::traffic::*;
+pub(crate) use self::work::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.
 pub(crate) const MAX_TENANT_BYTES: usize = 64;

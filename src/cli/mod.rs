@@ -20,6 +20,7 @@ mod location;
 mod mock_bank;
 mod node_process;
 mod openapi;
+mod origin;
 mod output;
 mod parse;
 mod reconcile;

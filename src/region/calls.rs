@@ -83,6 +83,8 @@ pub struct ReserveCall {
     pub is_shared: bool,
     /// The program says that its work is safe to repeat.
     pub is_repeatable: bool,
+    /// The name of the process that would execute a job or a signed webhook. Empty for work that is never paused.
+    pub worker: String,
     /// Random name of the attempt.
     pub nonce: Option<Nonce>,
     /// Overrides the policy's lease, in milliseconds.
@@ -121,6 +123,17 @@ pub(crate) struct CompleteCall {
     pub envelope: Envelope,
     /// Extends the policy's retention, in milliseconds.
     pub retention_ms: Option<u64>,
+}
+
+/// Reports the delivery of a webhook that has not completed its key.
+#[derive(Clone, Debug)]
+pub(crate) struct KeepCall {
+    /// The Reserve of the delivery.
+    pub reserve: ReserveCall,
+    /// The client has verified the sender's signature.
+    pub is_signed: bool,
+    /// The delivery.
+    pub delivery: pb::Delivery,
 }
 
 /// Identifies a grant.
@@ -355,7 +368,7 @@ pub(crate) enum ResolveOutcome {
 
 /// The record of a key. For a completed key, fingerprint, fencing token, attempt and lease are those of the completed
 /// grant, else those of the last grant.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct KeyDetails {
     /// State of the key.
     pub state: RecordState,
@@ -393,10 +406,14 @@ pub(crate) struct KeyDetails {
     pub request: RequestDetails,
     /// See [`Record::revision`].
     pub revision: Option<u32>,
+    /// The kept delivery of a webhook, not protected. Empty if it is erased.
+    pub delivery: Option<pb::Delivery>,
+    /// The sender of that delivery has got a 2xx.
+    pub is_acknowledged: bool,
 }
 
 impl KeyDetails {
-    /// Builds the view of a record, with the envelope of its answer.
+    /// Builds the view of a record, with the envelope of its answer and without its delivery.
     #[must_use]
     pub(crate) fn from_record(record: Record, envelope: Option<Envelope>) -> Self {
         let answered = record.answer.and_then(|answer| record.attempts.iter().find(|one| one.token == answer.token));
@@ -414,6 +431,8 @@ impl KeyDetails {
             began_at: record.began_at(),
             cause: record.cause().map(str::to_owned),
             revision: record.revision(),
+            delivery: None,
+            is_acknowledged: record.delivery.as_ref().is_some_and(|delivery| delivery.is_acknowledged),
             request: record.story.map(|story| story.request).unwrap_or_default(),
             endpoint: record.endpoint,
             checkpoint: record.checkpoint,

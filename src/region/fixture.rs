@@ -81,6 +81,7 @@ pub(crate) fn reserve(name: &str) -> ReserveCall {
         is_shared: false,
         is_repeatable: true,
         path: None,
+        worker: String::new(),
     }
 }
 
@@ -300,6 +301,7 @@ pub(crate) fn grant_operation(name: &str) -> LogOperation {
         doubt: Doubt::Settled,
         expected_token: None,
         request: None,
+        worker: None,
     };
     key_operation(name, CommandKind::Reserve(Box::new(reserve)), bytes::Bytes::new())
 }

@@ -120,7 +120,8 @@ impl Region {
         let (mut partitions, voters) = (Vec::new(), Arc::new(RemoteVoters::new(Arc::clone(&peers))));
         let slots: Vec<Arc<LeaderSlot>> = settings.partitions.all().map(|_| Arc::default()).collect();
         let stores = settings.partitions.all().map(|id| store.group(GroupId::regional(id)));
-        let groups = stores.zip(slots.iter().map(|slot| slot.hooks())).collect();
+        let pauses = Arc::default();
+        let groups = stores.zip(slots.iter().map(|slot| slot.hooks(Arc::clone(&pauses)))).collect();
         for (group, slot) in Group::start_all(groups, &settings.group, log, &peers, tasks).await?.into_iter().zip(slots)
         {
             let me = (&settings.region, settings.single_region_until());
@@ -134,7 +135,7 @@ impl Region {
         let partitions = Partitions { all: partitions.into(), count: settings.partitions };
         let root_key_id = settings.root_keys.first().map(|id| id.0);
         let region = Arc::new(Self {
-            keys: KeyService::new(&settings, partitions.clone(), Arc::clone(&config), Arc::clone(&peers)),
+            keys: KeyService::new(&settings, partitions.clone(), Arc::clone(&config), Arc::clone(&peers), pauses),
             settings,
             config,
             global,

@@ -11,15 +11,15 @@ use holdfast_client::proto::v1::session_call::Call as Message;
 
 use super::key_response::{KeyResponse, epoch_mut};
 use super::proto_convert::{
-    checkpoint, checkpoint_response, claim_response, complete_response, envelope, extend_response, fencing,
-    lookup_response, release_response, reserve_response, resolve_response,
+    checkpoint, checkpoint_response, claim_response, complete_response, delivery, envelope, extend_response, fencing,
+    keep_response, lookup_response, release_response, reserve_response, resolve_response,
 };
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{Nonce, PartitionId, RecordKey};
 use crate::base::peer_proto::v1::{ForwardAnswer, ForwardCall};
 use crate::region::Region;
 use crate::region::calls::{
-    CheckpointCall, ClaimCall, CompleteCall, Envelope, ExtendCall, LookupCall, OperatorVerdict, ReleaseCall,
+    CheckpointCall, ClaimCall, CompleteCall, Envelope, ExtendCall, KeepCall, LookupCall, OperatorVerdict, ReleaseCall,
     ReserveCall, ResolveCall,
 };
 use crate::region::failure::Failure;
@@ -131,6 +131,31 @@ fn add_wait(grant: &mut v1::Granted, waited: Duration) {
     grant.finish_within_ms = grant.finish_within_ms.saturating_add(waited_ms);
 }
 
+fn reserve_request(call: &ReserveCall) -> v1::ReserveRequest {
+    let (tenant, key) = tenant_and_key(&call.key);
+    let waited = clock::monotonic().since(call.received);
+    let wait_ms = u32::try_from(call.wait.saturating_sub(waited).as_millis()).unwrap_or(u32::MAX);
+    let digest = Bytes::copy_from_slice(&call.fingerprint.digest);
+    v1::ReserveRequest {
+        tenant,
+        key,
+        endpoint: call.endpoint.as_str().to_owned(),
+        fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(digest)) }),
+        nonce: nonce_bytes(call.nonce.as_ref()),
+        client_version: call.client_version.clone(),
+        lease_ms: call.lease_ms,
+        wait_ms: Some(wait_ms),
+        seen: call.seen_position,
+        caller: call.caller.map(|caller| Bytes::copy_from_slice(&caller.0)).unwrap_or_default(),
+        shared: call.is_shared,
+        repeatable: call.is_repeatable,
+        correlation_id: call.correlation_id.clone(),
+        // The leader only has to know whether the work is paused.
+        kind: if call.worker.is_empty() { v1::WorkKind::Unspecified } else { v1::WorkKind::Job }.into(),
+        worker: call.worker.clone(),
+    }
+}
+
 impl Call for ReserveCall {
     type Answer = v1::ReserveResponse;
 
@@ -143,32 +168,13 @@ impl Call for ReserveCall {
     }
 
     fn to_message(&self) -> ForwardCall {
-        let (tenant, key) = tenant_and_key(&self.key);
-        let waited = clock::monotonic().since(self.received);
-        let wait_ms = u32::try_from(self.wait.saturating_sub(waited).as_millis()).unwrap_or(u32::MAX);
-        let digest = Bytes::copy_from_slice(&self.fingerprint.digest);
-        let request = v1::ReserveRequest {
-            tenant,
-            key,
-            endpoint: self.endpoint.as_str().to_owned(),
-            fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(digest)) }),
-            nonce: nonce_bytes(self.nonce.as_ref()),
-            client_version: self.client_version.clone(),
-            lease_ms: self.lease_ms,
-            wait_ms: Some(wait_ms),
-            seen: self.seen_position,
-            caller: self.caller.map(|caller| Bytes::copy_from_slice(&caller.0)).unwrap_or_default(),
-            shared: self.is_shared,
-            repeatable: self.is_repeatable,
-            correlation_id: self.correlation_id.clone(),
-        };
         ForwardCall {
             fingerprint_version: self.fingerprint.version,
             fingerprint_selection: self.fingerprint.selection,
             unreached: self.is_region_unreachable,
             only_compares: self.only_compares,
             path: self.path.as_ref().map(|path| path.as_str().to_owned()).unwrap_or_default(),
-            ..message(Message::Reserve(request))
+            ..message(Message::Reserve(reserve_request(self)))
         }
     }
 
@@ -295,6 +301,34 @@ impl Call for CheckpointCall {
 
     fn approximate_bytes(&self) -> usize {
         self.checkpoint.data.len().saturating_add(FRAME_BYTES)
+    }
+}
+
+impl Call for KeepCall {
+    type Answer = v1::KeepResponse;
+    const REPEATABLE: bool = true;
+
+    fn subject(&self) -> Subject<'_> {
+        Subject::Key(&self.reserve.key)
+    }
+
+    async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::KeepResponse, Failure> {
+        region.keys().keep(self, until).await.map(keep_response)
+    }
+
+    fn to_message(&self) -> ForwardCall {
+        let kind = if self.is_signed { v1::WorkKind::SignedWebhook } else { v1::WorkKind::UnverifiedWebhook };
+        let reserve = Some(v1::ReserveRequest { kind: kind.into(), ..reserve_request(&self.reserve) });
+        message(Message::Keep(v1::KeepRequest { reserve, delivery: Some(delivery(self.delivery.clone())) }))
+    }
+
+    fn parse_answer(answer: ForwardAnswer) -> Option<v1::KeepResponse> {
+        let Answer::Keep(response) = answer_in(answer)? else { return None };
+        Some(response)
+    }
+
+    fn approximate_bytes(&self) -> usize {
+        prost::Message::encoded_len(&self.delivery).saturating_add(FRAME_BYTES)
     }
 }
 

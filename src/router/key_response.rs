@@ -110,6 +110,18 @@ impl KeyResponse for v1::CheckpointResponse {
     }
 }
 
+impl KeyResponse for v1::KeepResponse {
+    const METHOD: Method = Method::Keep;
+
+    fn outcome(&self) -> Option<Outcome> {
+        Some(match self {
+            Self { acknowledge: true, .. } => Outcome::Acknowledged,
+            Self { kept: true, .. } => Outcome::Kept,
+            Self { .. } => Outcome::NotKept,
+        })
+    }
+}
+
 impl KeyResponse for v1::LookupResponse {
     const METHOD: Method = Method::Lookup;
 
@@ -156,6 +168,7 @@ pub(super) fn epoch_mut(answer: &mut Answer) -> Option<&mut v1::Epoch> {
         Answer::Checkpoint(response) => &mut response.epoch,
         Answer::Lookup(response) => &mut response.epoch,
         Answer::Peek(response) => &mut response.epoch,
+        Answer::Keep(response) => &mut response.epoch,
         Answer::Claim(response) => &mut response.epoch,
         Answer::Resolve(response) => &mut response.epoch,
         Answer::Failure(_) => return None,

@@ -16,8 +16,10 @@ use crate::region::calls::{
 };
 use crate::region::failure::LONGEST_RETRY;
 use crate::rules::policy::response_filter::COOKIE_HEADERS;
+use crate::rules::reservation::delivery::Keeping;
 use crate::rules::reservation::record::{Checkpoint, EventKind, HistoryEvent, RecordState};
 use crate::rules::reservation::reply::{CompletionResult, Limit};
+use crate::storage::codec::pb;
 
 pub(super) fn reserve_response(located: Located<ReserveOutcome>) -> v1::ReserveResponse {
     use v1::reserve_response::Outcome;
@@ -80,6 +82,16 @@ pub(super) fn checkpoint_response(located: Located<GrantOutcome>) -> v1::Checkpo
         GrantOutcome::StaleToken(state) => Outcome::StaleToken(stale_token(state)),
     };
     v1::CheckpointResponse { outcome: Some(outcome), epoch: Some(epoch(&located.location)) }
+}
+
+pub(super) fn keep_response(Located { outcome, location }: Located<Keeping>) -> v1::KeepResponse {
+    let (kept, acknowledge) = (outcome != Keeping::NotKept, outcome == Keeping::Acknowledged);
+    v1::KeepResponse { kept, acknowledge, epoch: Some(epoch(&location)) }
+}
+
+pub(super) fn delivery(pb::Delivery { method, path, headers, body }: pb::Delivery) -> v1::Request {
+    let headers = headers.into_iter().map(|pb::Header { name, value }| v1::Header { name, value }).collect();
+    v1::Request { method, path, headers, body, partial: false }
 }
 
 pub(super) fn lookup_response(located: Located<Option<KeyDetails>>) -> v1::LookupResponse {
@@ -179,6 +191,8 @@ fn record(found: KeyDetails) -> v1::Record {
         began_at_unix_ms: found.began_at.map_or(0, LogTime::unix_ms),
         cause: found.cause.unwrap_or_default(),
         revision: found.revision,
+        delivery: found.delivery.map(delivery),
+        acknowledged: found.is_acknowledged,
         state: key_state(found.state),
         endpoint: found.endpoint.as_str().to_owned(),
         fingerprint_version: found.fingerprint_version,
@@ -210,6 +224,7 @@ fn event(event: HistoryEvent) -> v1::Event {
         EventKind::Resolved => "resolved",
         EventKind::Adopted => "adopted",
         EventKind::Presumed => "presumed",
+        EventKind::Kept => "kept",
     };
     v1::Event {
         at_unix_ms: event.at.unix_ms(),
@@ -241,6 +256,7 @@ const fn limit_name(limit: Limit) -> &'static str {
         Limit::EndpointRate => "endpoint-rate",
         Limit::EndpointClientRate => "endpoint-client-rate",
         Limit::EndpointScopeRate => "endpoint-scope-rate",
+        Limit::Paused => "paused",
     }
 }
 
@@ -281,7 +297,8 @@ mod tests {
                 | Limit::ClientRate
                 | Limit::EndpointRate
                 | Limit::EndpointClientRate
-                | Limit::EndpointScopeRate => "rate-limited",
+                | Limit::EndpointScopeRate
+                | Limit::Paused => "rate-limited",
             };
             assert_eq!(Refusal::limited(limit_name(limit).to_owned(), None, 0).code(), expected);
         }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use holdfast::rules::reservation::command::Doubt;
+use holdfast::rules::reservation::delivery::Keeping;
 use holdfast::rules::reservation::record::{EventKind, OnLapse, Phase, Record, RecordState};
 use holdfast::rules::reservation::reply::{CompletionResult, Grant, KeyReply};
 use holdfast::rules::reservation::sweep::SweepDecision;
@@ -49,6 +50,9 @@ every!(REPLIES, reply: KeyReply, {
     KeyReply::Released => "released",
     KeyReply::Extended { lease_ms: _ } => "extended",
     KeyReply::Checkpointed => "checkpointed",
+    KeyReply::Kept(Keeping::NotKept) => "not kept",
+    KeyReply::Kept(Keeping::Kept) => "kept",
+    KeyReply::Kept(Keeping::Acknowledged) => "acknowledged",
     KeyReply::Claimed(_) => "claimed",
     KeyReply::NotClaimable(RecordState::Absent) => "not claimable: absent",
     KeyReply::NotClaimable(RecordState::InProgress) => "not claimable: in progress",
@@ -96,6 +100,7 @@ every!(EVENTS, event: EventKind, {
     EventKind::Resolved => "resolved",
     EventKind::Adopted => "adopted",
     EventKind::Presumed => "presumed",
+    EventKind::Kept => "kept",
 });
 
 every!(STATES, state: RecordState, {
@@ -197,6 +202,8 @@ fn random_lives_meet_every_answer() {
     let too_long = "limited: attempts";
     // A grant is presumed only between regions, where the model and the simulation check it.
     // Random requests have no owner, which only adds a comparison.
-    let names = seen.iter().map(reply).chain([too_long, "presumed", "other caller"]);
+    // A delivery decides no grant, and has scripts of its own.
+    let names =
+        seen.iter().map(reply).chain([too_long, "presumed", "other caller", "not kept", "kept", "acknowledged"]);
     complete("reply", REPLIES, NEVER, names);
 }

@@ -69,6 +69,7 @@ fn regional_operations() -> Vec<LogOperation> {
         doubt: Doubt::Settled,
         expected_token: None,
         request: None,
+        worker: None,
     };
     let on_key = |kind, homing, registration| {
         let (key, command) = (key.clone(), KeyCommand { epoch: Epoch(3), kind });
@@ -91,6 +92,8 @@ fn regional_operations() -> Vec<LogOperation> {
         answered: false,
         retracted: Vec::new(),
         story: None,
+        delivery: None,
+        drops_delivery: false,
     };
     let import = ImportOperation { key: key.clone(), home: eu(), homing: Homing::Registered, epoch: Epoch(3), import };
     let others = [
@@ -224,6 +227,7 @@ fn global_rows_and_mutations() {
         is_registered: true,
         retracted: Vec::new(),
         story: None,
+        delivery: None,
     };
     let changes = [
         ("registered", StreamChange::Key(Box::new(change))),

@@ -19,7 +19,13 @@ use crate::samples::{self, full_batch, full_record, token};
 
 fn story(ending: Ending) -> Box<Story> {
     let request = RequestDetails::new("POST /shops/7/orders", "c-1");
-    Box::new(Story { began_at: LogTime::from_unix_ms(1_700), cause: "exception OSError".into(), request, ending })
+    Box::new(Story {
+        began_at: LogTime::from_unix_ms(1_700),
+        cause: "exception OSError".into(),
+        request,
+        ending,
+        worker: None,
+    })
 }
 
 fn eu() -> RegionName {

@@ -63,6 +63,7 @@ pub(crate) fn reply(reply: &KeyReply) -> String {
         KeyReply::Released => "released".to_owned(),
         KeyReply::Extended { lease_ms } => format!("extended lease={lease_ms}"),
         KeyReply::Checkpointed => "checkpointed".to_owned(),
+        KeyReply::Kept(keeping) => format!("delivery {keeping:?}").to_lowercase(),
         KeyReply::NotClaimable(at) => format!("not-claimable {}", state(*at)),
         KeyReply::Resolved(to) => format!("resolved {}", state(*to)),
         KeyReply::StaleToken(at) => format!("stale-token {}", state(*at)),
@@ -110,6 +111,10 @@ pub(crate) fn record(record: &Record) -> String {
         },
         left(record.checkpoint.as_ref()),
     );
+    if let Some(kept) = &record.delivery {
+        let acknowledged = if kept.is_acknowledged { " acknowledged" } else { "" };
+        let _ = writeln!(text, "  delivery {} since {}{acknowledged}", ascii(&kept.data), kept.since.unix_ms());
+    }
     let shown = record.attempts.len();
     for (place, one) in record.attempts.iter().enumerate() {
         match (shown > 8, place) {
@@ -164,6 +169,7 @@ pub(crate) fn event(event: &HistoryEvent) -> String {
         EventKind::Resolved => "resolved",
         EventKind::Adopted => "adopted",
         EventKind::Presumed => "presumed",
+        EventKind::Kept => "kept",
     };
     let detail = if event.detail.is_empty() { String::new() } else { format!(" ({})", event.detail) };
     format!("  + {kind} {} at {}{detail}\n", event.token, event.at.unix_ms())

@@ -19,6 +19,7 @@ use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast::rules::reservation::command::{
     ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve,
 };
+use holdfast::rules::reservation::delivery::KeptDelivery;
 use holdfast::rules::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, Homing, OnLapse, Phase, Record, StoredAnswer,
 };
@@ -125,6 +126,7 @@ pub(crate) fn full_record() -> Record {
         home: None,
         retracted: Vec::new(),
         story: None,
+        delivery: None,
     }
 }
 
@@ -177,6 +179,7 @@ fn reserve(doubt: Doubt, known: Option<FencingToken>, name: Option<Nonce>) -> Lo
         doubt,
         expected_token: known,
         request: None,
+        worker: None,
     };
     on_key(CommandKind::Reserve(Box::new(reserve)), b"")
 }
@@ -572,5 +575,17 @@ pub(crate) fn audit() -> AuditEntry {
         action: AuditAction::SetPolicies,
         target: "revision 4".to_owned(),
         detail: "changed charges".to_owned(),
+    }
+}
+
+/// A delivery whose data is its body.
+pub(crate) fn delivery(body: &str) -> KeptDelivery {
+    KeptDelivery {
+        data: body.as_bytes().into(),
+        is_protected: false,
+        stored_at: LogTime::default(),
+        since: LogTime::default(),
+        body: Digest::of(body.as_bytes()),
+        is_acknowledged: false,
     }
 }

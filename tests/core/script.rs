@@ -17,6 +17,7 @@
 //! lapse key=a token=1.1 revision=0
 //! void key=a token=1.1
 //! presume key=a of=1 fp=A,B at=50 ended=yes  a grant of that epoch, for one of these requests; and its terms
+//! keep key=a body=b fp=A unverified=yes       reports the delivery of a webhook
 //! churn key=a times=64                       repeats reserve and lapse under regrant; shows the last reply
 //! sweep                                      every key, in order
 //! show key=a                                 the whole history
@@ -32,6 +33,7 @@ use std::fmt::Write as _;
 use holdfast::base::ids::{EndpointName, Epoch, FencingToken};
 use holdfast::base::time::LogTime;
 use holdfast::rules::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
+use holdfast::rules::reservation::delivery::Keep;
 use holdfast::rules::reservation::presume::{Intent, Presume};
 use holdfast::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 use holdfast::rules::reservation::saga_stage::SagaStage;
@@ -276,6 +278,7 @@ impl Arguments {
                 },
                 terms: self.terms(),
                 request: None,
+                worker: None,
             })),
             "complete" => CommandKind::Complete(Box::new(Complete {
                 token: self.token(),
@@ -317,6 +320,11 @@ impl Arguments {
             },
             "lapse" => CommandKind::Lapse { token: self.token(), lease_revision: self.small("revision").unwrap_or(0) },
             "presume" => CommandKind::Presume(Box::new(self.presume(at))),
+            "keep" => CommandKind::Keep(Box::new(Keep {
+                fingerprint: fingerprint(&self.request()),
+                delivery: crate::samples::delivery(&self.needed("body")),
+                is_signed: self.text("unverified").is_none(),
+            })),
             "void" => CommandKind::Void { token: self.token() },
             other => panic!("{}: no such command: {other}", self.place),
         }

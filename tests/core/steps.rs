@@ -157,6 +157,7 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
                 Known::Stale => Some(token(Named::Issued(1))),
             },
             request: None,
+            worker: None,
         })),
         Ask::Complete { token: named, envelope: name, retention_ms } => CommandKind::Complete(Box::new(Complete {
             token: token(*named),

@@ -68,7 +68,7 @@ mod verdict;
 mod withdrawals;
 
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -188,6 +188,8 @@ struct Inner {
     /// `None` if the client knows no other region.
     recent: Option<RecentCompletions>,
     withdrawals: Withdrawals,
+    /// The name under which the store counts the failures of this client's jobs and signed webhooks.
+    worker: OnceLock<String>,
     /// Calls in flight whose requests fail open.
     open_calls: AtomicU32,
     /// The tasks that refresh the view and the access token, probe nodes, withdraw reserves, and repeat completions.
@@ -208,6 +210,7 @@ impl Client {
             settings,
             recent: known.nodes().iter().any(|node| node.far).then(RecentCompletions::default),
             withdrawals: Withdrawals::default(),
+            worker: OnceLock::new(),
             open_calls: AtomicU32::new(0),
             view: Mutex::new(known),
             stale: Arc::new(Notify::new()),
@@ -272,6 +275,11 @@ impl Client {
         request.nonce = [nonce_prefix, &self.nonce()].concat().into();
         if request.client_version.is_empty() {
             request.client_version.clone_from(&self.0.settings.client_version);
+        }
+        if matches!(request.kind(), v1::WorkKind::Job | v1::WorkKind::SignedWebhook) {
+            request.worker.clone_from(
+                self.0.worker.get_or_init(|| self.nonce().iter().take(8).map(|byte| format!("{byte:02x}")).collect()),
+            );
         }
         let (tenant, key) = (request.tenant.clone(), request.key.clone());
         let partition = self.partition(&tenant, &key);
@@ -367,6 +375,15 @@ impl Client {
             None => self.lookup_here(tenant, key).await,
             Some(new) => Box::pin(tenant_move::lookup(self, new, tenant, key)).await,
         }
+    }
+
+    /// Reports the delivery of a webhook that has not completed its key. Returns whether to answer its sender with a 2xx.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn keep(&self, reserve: Reserve, delivery: v1::Request) -> Result<bool, Error> {
+        let sending = CallOptions::on(self.partition(&reserve.request.tenant, &reserve.request.key));
+        let call = Call::Keep(v1::KeepRequest { reserve: Some(reserve.request), delivery: Some(delivery) });
+        let answer = self.call(call, sending).await?.response;
+        Ok(matches!(answer, Answer::Keep(v1::KeepResponse { acknowledge: true, .. })))
     }
 
     async fn lookup_here(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {

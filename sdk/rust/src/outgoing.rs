@@ -35,6 +35,8 @@ use crate::layer::{Execution, ReceivedStatuses};
 const KEY: &str = "idempotency-key";
 /// A response that requests a longer pause is returned to the caller.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The child keys that one step may use up.
+const MAX_KEYS_OF_STEP: u32 = 16;
 /// Hosts that have a retry budget. With one more, all begin anew.
 const MAX_HOSTS: usize = 1_024;
 
@@ -115,25 +117,40 @@ impl<S: Clone> Outgoing<S> {
     /// Sends one step of a protected request, with its child key and fencing token, so that the next attempt of that
     /// request repeats no effect. A key that the request already has is kept.
     ///
+    /// If the service replays the 400, 404 or 422 that an earlier attempt has got, the step is sent again as `<step>#2`,
+    /// and so on. Every attempt takes these keys in the same order, so none passes one whose outcome is unknown.
+    ///
     /// # Errors
     /// If the last send had no response.
     pub async fn send_step<B, R>(
         &self,
         execution: &Execution,
         step: &str,
-        mut request: Request<Bytes>,
+        request: Request<Bytes>,
     ) -> Result<Response<R>, NoResponse>
     where
         S: Service<Request<B>, Response = Response<R>, Error: Into<Box<dyn std::error::Error + Send + Sync>>>,
         B: From<Bytes>,
     {
-        let mut headers = HeaderMap::new();
-        execution.propagate(step, &HeaderMap::new(), &mut headers);
-        headers.extend(std::mem::take(request.headers_mut()));
-        *request.headers_mut() = headers;
-        let response = self.send(request).await?;
-        execution.received.add(response.status().as_u16());
-        Ok(response)
+        let may_move_on = execution.attempt() > 1 && !request.headers().contains_key(KEY);
+        let (mut name, mut number) = (step.to_owned(), 1);
+        loop {
+            let (mut sent, mut headers) = (request.clone(), HeaderMap::new());
+            execution.propagate(&name, &HeaderMap::new(), &mut headers);
+            headers.extend(std::mem::take(sent.headers_mut()));
+            *sent.headers_mut() = headers;
+            let response = self.send(sent).await?;
+            let (status, headers) = (response.status().as_u16(), response.headers());
+            execution.received.add(status);
+            let is_refusal = [400, 404, 422].contains(&status) && !headers.contains_key("idempotency-outcome");
+            let is_replay = headers.get("idempotent-replayed").is_some_and(|value| value == "true");
+            let is_used_up = is_refusal && execution.received.is_earlier_refusal(&name, is_replay);
+            if !(is_used_up && may_move_on && number < MAX_KEYS_OF_STEP) {
+                return Ok(response);
+            }
+            number += 1;
+            name = format!("{step}#{number}");
+        }
     }
 
     /// Sends a request, and returns the response of its last send. A POST or PATCH without a key gets a random one, or

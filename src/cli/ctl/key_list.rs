@@ -24,7 +24,8 @@ pub(super) struct List {
     filter: FilterArgs,
 
     /// Only keys in this state. Held keys have `outcome_unknown`. Failed keys are completed with a stored failure, such
-    /// as a 500. Unfinished keys are lapsed, held, or were released with a checkpoint
+    /// as a 500. Unfinished keys are lapsed, held, or were released with a checkpoint. Kept keys have the delivery of
+    /// a webhook that has not run
     #[arg(long, value_name = "STATE", value_parser = LISTED_STATES)]
     state: Option<String>,
 
@@ -109,6 +110,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
             "changed_at_unix_ms": key.changed_at_unix_ms,
             "began_at_unix_ms": key.began_at_unix_ms,
             "cause": (!key.cause.is_empty()).then_some(&key.cause),
+            "kept": key.kept,
         })
     };
     output.print(&text, &json!({ "keys": keys.iter().map(document).collect::<Vec<_>>(), "complete": is_complete }))

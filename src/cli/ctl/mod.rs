@@ -17,6 +17,7 @@ mod members;
 mod plan;
 pub(in crate::cli) mod policy;
 pub(in crate::cli) mod record_format;
+mod redeliver;
 mod regions;
 mod registration;
 mod resolve;
@@ -151,6 +152,8 @@ enum KeySubcommand {
     Resolve(resolve::Resolve),
     /// Record one outcome for all held keys that match an endpoint, a time span and a cause
     ResolveAll(resolve_all::ResolveAll),
+    /// Send the kept events of a webhook to their receiver again, once their keys are resolved
+    Redeliver(redeliver::Redeliver),
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -197,6 +200,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Key(KeySubcommand::List(list)) => key_list::run(&node, output, list).await,
         NodeCommand::Key(KeySubcommand::Resolve(resolve)) => resolve::run(&node, output, resolve).await,
         NodeCommand::Key(KeySubcommand::ResolveAll(flags)) => resolve_all::run(&node, output, flags).await,
+        NodeCommand::Key(KeySubcommand::Redeliver(flags)) => redeliver::run(&node, output, flags).await,
         NodeCommand::Data(command) => data::run(&node, output, command).await,
         NodeCommand::RotateClusterKey(rotate) => cluster::rotate(&node, output, rotate).await,
         NodeCommand::Token(token) => token::run(&node, output, token).await,

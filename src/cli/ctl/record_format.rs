@@ -54,6 +54,14 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
     if let Some(checkpoint) = &record.checkpoint {
         rows.push(("checkpoint", format!("{} ({} bytes)", checkpoint.name, checkpoint.data.len())));
     }
+    if let Some(v1::Request { method, path, body, .. }) = &record.delivery {
+        let what =
+            if method.is_empty() { "erased".to_owned() } else { format!("{method} {path} ({} bytes)", body.len()) };
+        rows.push((
+            "delivery",
+            one_line(&what) + if record.acknowledged { ", acknowledged to its sender" } else { "" },
+        ));
+    }
     let granted_at = last_event_unix_ms(record, &["granted", "claimed"]).unwrap_or(record.began_at_unix_ms);
     let lease_end = lease_end_unix_ms(record).unwrap_or_default();
     for (name, at_unix_ms) in [
@@ -170,6 +178,13 @@ fn record_document(record: &v1::Record) -> Value {
         "path": (!record.path.is_empty()).then_some(&record.path),
         "correlation_id": (!record.correlation_id.is_empty()).then_some(&record.correlation_id),
         "revision": record.revision,
+        "delivery": record.delivery.as_ref().map(|delivery| json!({
+            "method": delivery.method,
+            "path": delivery.path,
+            "headers": headers_document(&delivery.headers),
+            "body_base64": STANDARD.encode(&delivery.body),
+            "acknowledged": record.acknowledged,
+        })),
         "history": history_document(record),
         "history_dropped": record.history_dropped,
     })
@@ -190,9 +205,12 @@ pub(super) fn history_document(record: &v1::Record) -> Value {
 
 /// Formats a response for scripts.
 pub(super) fn envelope_document(envelope: &v1::Envelope) -> Value {
-    let headers: Vec<Value> =
-        envelope.headers.iter().map(|header| json!([header.name, output::header_text(&header.value)])).collect();
+    let headers = headers_document(&envelope.headers);
     json!({ "status": envelope.status, "headers": headers, "body_base64": STANDARD.encode(&envelope.body) })
+}
+
+fn headers_document(headers: &[v1::Header]) -> Value {
+    headers.iter().map(|header| json!([header.name, output::header_text(&header.value)])).collect()
 }
 
 /// Formats a fencing token for scripts.

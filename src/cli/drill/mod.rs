@@ -69,7 +69,7 @@ pub(crate) struct Drill {
     /// Another instance of that service or its gateway, which has to replay what the first has executed. It gets the same
     /// headers, including Host and credentials
     #[arg(long, value_name = "URL", requires = "requests")]
-    second: Option<service::Origin>,
+    second: Option<crate::cli::origin::Origin>,
 
     /// The environment whose variables are used, if `http-client.env.json` beside the FILE has several
     #[arg(long, value_name = "NAME", requires = "requests")]

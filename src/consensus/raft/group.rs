@@ -36,7 +36,7 @@ use crate::rules::cluster_config::usage::PartitionUsage;
 use crate::rules::multi_region::regional_epoch::RegionalHomeState;
 use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::multi_region::vote_table::VoteTable;
-use crate::rules::reservation::held::HeldEndpoint;
+use crate::rules::reservation::held::{HeldEndpoint, Waiting};
 use crate::rules::reservation::{KeyCommand, KeyReply, Record};
 use crate::storage::codec::batch::LogOperation;
 use crate::storage::codec::pb;
@@ -426,9 +426,9 @@ impl Group {
         self.applied.usages(read)
     }
 
-    /// The held keys of each endpoint.
-    pub(crate) fn held_endpoints(&self) -> Vec<HeldEndpoint> {
-        self.applied.held_endpoints()
+    /// The waiting keys of each endpoint.
+    pub(crate) fn held_endpoints(&self, waiting: Waiting) -> Vec<HeldEndpoint> {
+        self.applied.held_endpoints(waiting)
     }
 
     /// Reads the applied votes of a regional group.

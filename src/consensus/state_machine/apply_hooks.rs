@@ -1,6 +1,7 @@
 //! Callbacks that a group runs for the changes that it applies.
 
 use crate::base::ids::RecordKey;
+use crate::rules::reservation::pause::AttemptEvent;
 use crate::rules::reservation::record::ActiveGrant;
 
 /// The change of one key in a batch.
@@ -10,6 +11,8 @@ pub struct ChangedKey {
     pub key: RecordKey,
     /// The grant whose lease runs from now on, if there is one.
     pub active_grant: Option<ActiveGrant>,
+    /// What the attempt of a job or a signed webhook has come to.
+    pub attempt: Option<AttemptEvent>,
 }
 
 /// Callbacks for changes. They run on the task that applies entries, so they must be quick and must not wait.

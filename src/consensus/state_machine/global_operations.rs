@@ -48,7 +48,7 @@ impl StateMachine {
                     }
                 }
                 RowWrite::Record(key, _) => {
-                    self.unwritten.changes.push(ChangedKey { key, active_grant: None });
+                    self.unwritten.changes.push(ChangedKey { key, active_grant: None, attempt: None });
                 }
                 RowWrite::Home(name, home) => self.state.put_global_home(name, *home, received_at),
                 RowWrite::Group(_)

@@ -12,6 +12,7 @@ use crate::rules::multi_region::command::StreamChange;
 use crate::rules::multi_region::outbox;
 use crate::rules::reservation::command::{CommandKind, KeyVerdict};
 use crate::rules::reservation::invariants::{Invariant, check_change, check_grant};
+use crate::rules::reservation::pause::AttemptEvent;
 use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::{KeyCommand, KeyContext, KeyDecision, KeyReply, Record, import};
 use crate::storage::codec::batch::{ImportOperation, KeyOperation};
@@ -119,7 +120,8 @@ impl StateMachine {
         if state != RecordState::InProgress && before.is_none_or(|(record, _)| record.state() != state) {
             self.reader.feed().push((self.unwritten.entry_index, self.state.log_time), key, &next);
         }
-        let change = ChangedKey { key: key.clone(), active_grant: next.active_grant() };
+        let attempt = AttemptEvent::of(before.map(|(record, _)| record), &next);
+        let change = ChangedKey { key: key.clone(), active_grant: next.active_grant(), attempt };
         self.unwritten.changes.push(change);
         let next = (next, size);
         self.unwritten.usage.replace(&key.tenant, before, &next);

@@ -161,6 +161,7 @@ impl OutcomeFeed {
                     attempt: event.attempt,
                     changed_at: event.at,
                     checkpoint_name: None,
+                    has_delivery: false,
                     expires_at: None,
                     began_at: LogTime::default(),
                     cause: None,

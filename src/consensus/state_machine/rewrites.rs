@@ -1,9 +1,10 @@
-//! Replaces stored envelopes, checkpoints and requests by their encrypted or erased form.
+//! Replaces stored envelopes, checkpoints, requests and deliveries by their encrypted or erased form.
 
 use crate::base::ids::Digest;
 use crate::consensus::state_machine::StateMachine;
 use crate::rules::multi_region::RowWrite;
 use crate::rules::multi_region::storage::RowReader as _;
+use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::record::Checkpoint;
 use crate::rules::reservation::story::{RequestDetails, Story};
 use crate::storage::codec::payload::{KeyRewrite, Replacement, Slot};
@@ -29,30 +30,36 @@ impl StateMachine {
                 .find(|one| one.slot == slot && one.replaces == Digest::of(old))
                 .map(|one| &one.protected)
         };
-        let replace = |checkpoint: Option<&mut Checkpoint>, story: Option<&mut Story>| {
-            if let Some(old) = checkpoint
-                && let Some(new) = replacement(Slot::Checkpoint, &old.data)
-            {
-                *old = old.with_protected(new);
-            }
-            if let Some(story) = story
-                && let Some(new) = replacement(Slot::Request, &story.request.data)
-            {
-                story.request = RequestDetails { data: new.as_ref().into(), is_protected: true };
-            }
-        };
+        let replace =
+            |checkpoint: Option<&mut Checkpoint>, story: Option<&mut Story>, kept: Option<&mut KeptDelivery>| {
+                if let Some(kept) = kept
+                    && let Some(new) = replacement(Slot::Delivery, &kept.data)
+                {
+                    (kept.data, kept.is_protected) = (new.as_ref().into(), true);
+                }
+                if let Some(old) = checkpoint
+                    && let Some(new) = replacement(Slot::Checkpoint, &old.data)
+                {
+                    *old = old.with_protected(new);
+                }
+                if let Some(story) = story
+                    && let Some(new) = replacement(Slot::Request, &story.request.data)
+                {
+                    story.request = RequestDetails { data: new.as_ref().into(), is_protected: true };
+                }
+            };
         if self.store.id().is_global() {
             let rows = self.store.global();
             let Some(before) = rows.record(key)? else { return Ok(()) };
             let mut merged = before.clone();
             let checkpoint = merged.checkpoint_update.as_mut().and_then(|update| update.checkpoint.as_mut());
-            replace(checkpoint, merged.story.as_deref_mut());
+            replace(checkpoint, merged.story.as_deref_mut(), merged.delivery.as_deref_mut());
             if merged != before {
                 self.unwritten.batch.put_global(&rows, &RowWrite::Record(key.clone(), Some(Box::new(merged))))?;
             }
         } else if let Some(before) = self.store.sized_record(key)? {
             let mut next = before.0.clone();
-            replace(next.checkpoint.as_mut(), next.story.as_deref_mut());
+            replace(next.checkpoint.as_mut(), next.story.as_deref_mut(), next.delivery.as_deref_mut());
             next.envelope_bytes = next.envelope_bytes.saturating_sub(removed_bytes).saturating_add(added_bytes);
             let size = self.unwritten.batch.put_record(key, Some(&before.0), &next);
             self.unwritten.usage.replace(&key.tenant, Some(&before), &(next, size));

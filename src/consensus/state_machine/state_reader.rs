@@ -13,7 +13,7 @@ use crate::consensus::state_machine::outcome_feed::OutcomeFeed;
 use crate::rules::cluster_config::usage::{PartitionUsage, Usage};
 use crate::rules::multi_region::vote_table::VoteTable;
 use crate::rules::reservation::command::KeyFacts;
-use crate::rules::reservation::held::{HeldChange, HeldEndpoint, HeldKeys};
+use crate::rules::reservation::held::{HeldChange, HeldEndpoint, HeldKeys, Waiting};
 use crate::rules::reservation::{KeyCommand, KeyContext, KeyReply, Record, decide};
 use crate::storage::store::{GroupBatch, GroupStore, StoreError};
 
@@ -120,9 +120,9 @@ impl StateReader {
         change(&mut self.usages.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The held keys of each endpoint.
-    pub(crate) fn held_endpoints(&self) -> Vec<HeldEndpoint> {
-        self.held.read().unwrap_or_else(PoisonError::into_inner).endpoints().collect()
+    /// The waiting keys of each endpoint.
+    pub(crate) fn held_endpoints(&self, waiting: Waiting) -> Vec<HeldEndpoint> {
+        self.held.read().unwrap_or_else(PoisonError::into_inner).endpoints(waiting).collect()
     }
 
     pub(super) fn change_held(&self, changes: Vec<HeldChange>) {

@@ -77,7 +77,7 @@ impl StateMachine {
         }
         self.unwritten.batch.remove_record(key, record);
         self.unwritten.usage.remove(&key.tenant, &known);
-        self.unwritten.changes.push(ChangedKey { key: key.clone(), active_grant: None });
+        self.unwritten.changes.push(ChangedKey { key: key.clone(), active_grant: None, attempt: None });
         self.record_cache.remove(key);
         Ok(true)
     }

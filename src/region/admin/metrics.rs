@@ -121,16 +121,25 @@ impl NodeGauges<'_> {
 
     /// Endpoints beyond the limit of label sets are added up, so that an alert still sees their keys.
     fn write_held(self, page: &mut Page) {
-        let held = self.region.key_queries().held();
-        let (named, others) = held.split_at(held.len().min(limits::MAX_LABEL_SETS));
-        let rows = named.iter().map(|one| ([one.tenant.as_str(), one.endpoint.as_str()], one.keys, one.oldest));
-        let rest = others.first().map(|first| ([OTHER; 2], others.iter().map(|one| one.keys).sum(), first.oldest));
-        let (rows, now_ms) = (Vec::from_iter(rows.chain(rest)), clock::wall_unix_ms());
-        let mut samples = page.metric(&t::KEYS_HELD);
-        rows.iter().for_each(|([tenant, endpoint], keys, _)| samples.value(&[tenant, endpoint], keys));
-        let mut samples = page.metric(&t::OLDEST_HELD_KEY_AGE);
-        for ([tenant, endpoint], _, oldest) in &rows {
-            samples.value(&[tenant, endpoint], now_ms.saturating_sub(oldest.unix_ms()) / 1_000);
+        let (queries, now_ms) = (self.region.key_queries(), clock::wall_unix_ms());
+        for (waiting, count, age) in [
+            (queries.held(), &t::KEYS_HELD, &t::OLDEST_HELD_KEY_AGE),
+            (queries.kept(), &t::EVENTS_KEPT, &t::OLDEST_KEPT_EVENT_AGE),
+        ] {
+            let (named, others) = waiting.split_at(waiting.len().min(limits::MAX_LABEL_SETS));
+            let rows = named.iter().map(|one| ([one.tenant.as_str(), one.endpoint.as_str()], one.keys, one.oldest));
+            let rest = others.first().map(|first| ([OTHER; 2], others.iter().map(|one| one.keys).sum(), first.oldest));
+            let rows = Vec::from_iter(rows.chain(rest));
+            let mut samples = page.metric(count);
+            rows.iter().for_each(|([tenant, endpoint], keys, _)| samples.value(&[tenant, endpoint], keys));
+            let mut samples = page.metric(age);
+            for ([tenant, endpoint], _, oldest) in &rows {
+                samples.value(&[tenant, endpoint], now_ms.saturating_sub(oldest.unix_ms()) / 1_000);
+            }
+        }
+        let mut samples = page.metric(&t::PAUSES);
+        for one in queries.paused() {
+            samples.value(&[&one.tenant, &one.endpoint], one.workers + usize::from(one.is_whole));
         }
     }
 

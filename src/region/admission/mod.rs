@@ -1,4 +1,4 @@
-//! Whether a new grant may be made: `free_disk`, `overload`, `quotas`, `rate_limit`, and for capacity that tenants
+//! Whether a new grant may be made: `free_disk`, `overload`, `pauses`, `quotas`, `rate_limit`, and for capacity that tenants
 //! share, `fair_share` and `tenant_demand`. `client_anomalies` reports clients that misuse keys, and refuses nothing.
 //! `disk_reads` admits the reads of keys that are not cached, and `replay_pacing` shares the processors with replays;
 //! both wait in `tenant_queues`.
@@ -8,12 +8,14 @@ pub(super) mod disk_reads;
 pub(super) mod fair_share;
 pub(crate) mod free_disk;
 pub(super) mod overload;
+pub(crate) mod pauses;
 pub(super) mod quotas;
 pub(super) mod rate_limit;
 mod replay_pacing;
 mod tenant_demand;
 mod tenant_queues;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ use holdfast_client::http::Quota;
 use self::disk_reads::DiskReads;
 use self::free_disk::FreeDisk;
 use self::overload::{Saturation, Shedding};
+use self::pauses::NodePauses;
 use self::quotas::{AdmissionDecision, CurrentUsage, KeyLimits, NewKey, PendingKeyGuard, Quotas};
 use self::rate_limit::{KeyRateLimiter, PartitionShare};
 use self::replay_pacing::ReplayPacing;
@@ -44,6 +47,7 @@ pub(crate) struct Admission {
     pub(crate) saturation: Saturation,
     pub(crate) shedding: Shedding,
     pub(crate) demand: TenantDemand,
+    pub(crate) pauses: Arc<NodePauses>,
     /// See [`crate::region::Region::is_behind`].
     pub(crate) is_behind: AtomicBool,
     quotas: Quotas,
@@ -51,7 +55,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    pub(crate) fn new(partitions: Partitions, min_free_disk_bytes: u64) -> Self {
+    pub(crate) fn new(partitions: Partitions, min_free_disk_bytes: u64, pauses: Arc<NodePauses>) -> Self {
         let disk = FreeDisk::new(min_free_disk_bytes);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
@@ -62,6 +66,7 @@ impl Admission {
             saturation: Saturation::default(),
             shedding: Shedding::default(),
             demand: TenantDemand::default(),
+            pauses,
             is_behind: AtomicBool::default(),
             quotas: Quotas::default(),
             rates: KeyRateLimiter::default(),

@@ -164,7 +164,8 @@ fn refuse(limit: Limit, caps: &KeyLimits) -> AdmissionDecision<'static> {
         | Limit::ClientRate
         | Limit::EndpointRate
         | Limit::EndpointClientRate
-        | Limit::EndpointScopeRate => None,
+        | Limit::EndpointScopeRate
+        | Limit::Paused => None,
     };
     let quota = keys.map(|amount| Quota { amount, window_s: None });
     AdmissionDecision::Refused { limit, quota, retry_after: QUOTA_RETRY_AFTER }
@@ -198,6 +199,7 @@ pub(crate) const fn metric_label(limit: Limit) -> metrics::Limit {
         Limit::EndpointRate => metrics::Limit::EndpointRate,
         Limit::EndpointClientRate => metrics::Limit::EndpointClientRate,
         Limit::EndpointScopeRate => metrics::Limit::EndpointScopeRate,
+        Limit::Paused => metrics::Limit::Paused,
     }
 }
 

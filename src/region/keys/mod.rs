@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `reserve`, `reserve_checks` | the steps of a Reserve; what they check |
 //! | `granted_keys`, `response_filters` | all other calls; what they store of a response |
+//! | `deliveries` | keeps the delivery of a webhook |
 //! | `placement`, `routing`, `local_grants` | the home of a call, and the node that serves it |
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
 //! | `replica_reads` | what this node has applied of a key, for a Peek |
@@ -12,6 +13,7 @@
 //! | `losses` | notices a client that has seen entries which are lost; whose keys wait for an operator after a loss |
 //! | `revalidation`, `token_signer` | the last checks of a grant, and its token |
 
+mod deliveries;
 mod granted_keys;
 pub(super) mod leader_call;
 mod local_grants;
@@ -39,6 +41,7 @@ use crate::consensus::peers::Peers;
 use crate::consensus::raft::NodeId;
 use crate::region::admission::Admission;
 use crate::region::admission::client_anomalies::AnomalyDetector;
+use crate::region::admission::pauses::NodePauses;
 use crate::region::config::service::ConfigService;
 use crate::region::partition::Partitions;
 use crate::region::settings::RegionSettings;
@@ -62,11 +65,12 @@ impl KeyService {
         partitions: Partitions,
         config: Arc<ConfigService>,
         peers: Arc<Peers>,
+        pauses: Arc<NodePauses>,
     ) -> Self {
         Self {
             region: settings.region.clone(),
             node_id: settings.group.node_id,
-            admission: Admission::new(partitions.clone(), settings.group.min_free_disk_bytes),
+            admission: Admission::new(partitions.clone(), settings.group.min_free_disk_bytes, pauses),
             partitions,
             config,
             peers,

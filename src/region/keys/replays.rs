@@ -167,7 +167,11 @@ impl LeaderCall<'_> {
             if let Some(story) = &mut record.story {
                 story.request = partition.with_vault(|vault| vault.read_request(key, story))?;
             }
-            let Some(answer) = record.answer else { return Ok(Some(KeyDetails::from_record(record, None))) };
+            let Some(answer) = record.answer else {
+                let read = |stored| partition.with_vault(|vault| vault.read_delivery(key, stored));
+                let delivery = record.delivery.as_deref().map(read).transpose()?;
+                return Ok(Some(KeyDetails { delivery, ..KeyDetails::from_record(record, None) }));
+            };
             if let Some(envelope) = partition.envelope(key, &answer)? {
                 return Ok(Some(KeyDetails::from_record(record, Some(envelope))));
             }
@@ -213,6 +217,7 @@ pub(crate) fn reserve_command(
         doubt,
         expected_token: record.and_then(Record::last_token),
         request: None,
+        worker: None,
     };
     KeyCommand { epoch, kind: CommandKind::Reserve(Box::new(reserve)) }
 }

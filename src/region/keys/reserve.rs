@@ -261,6 +261,7 @@ impl<'a> ReserveRun<'a> {
             };
         } else if let CommandKind::Reserve(reserve) = &mut command.kind {
             reserve.fingerprint.owner = self.stored_owner();
+            reserve.worker = self.service.worker_of(call);
             reserve.request = preview.is_none().then(|| self.stored_request()).transpose()?.flatten();
         }
         let is_new = record.is_none() && tokens.is_empty();

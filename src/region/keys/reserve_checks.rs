@@ -1,6 +1,7 @@
 //! What the steps of a `Reserve` check and convert: the terms of its policy, admission, expiry, and the outcome that a
 //! reply stands for. `reserve` has their order.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use holdfast_client::keys::KeyKind;
@@ -25,8 +26,9 @@ use crate::rules::multi_region::route::LocalReason;
 use crate::rules::multi_region::state::EarlierEpochs;
 use crate::rules::policy::{Consistency, FailMode, Severity};
 use crate::rules::reservation::command::Doubt;
+use crate::rules::reservation::pause::Worker;
 use crate::rules::reservation::record::{GrantTerms, OnLapse};
-use crate::rules::reservation::reply::Grant;
+use crate::rules::reservation::reply::{Grant, Limit};
 use crate::rules::reservation::{KeyReply, Record};
 use crate::storage::encryption::Vault;
 
@@ -97,6 +99,9 @@ impl KeyService {
         self.check_move(&call.key, call.nonce.as_ref())?;
         served.recheck_scope(call, terms)?;
         self.admit_grant(served, &call.key)?;
+        if let Some(Err(retry_after)) = self.worker_of(call).map(|worker| self.admission.check_pause(call, worker)) {
+            return Ok(AdmissionDecision::Refused { limit: Limit::Paused, quota: None, retry_after });
+        }
         // After the home lease, so that a region that is cut off says so, and before the rates, which count the key.
         if permit.is_none() {
             *permit = Some(self.enter_gate(served, &call.key.tenant, terms.severity)?);
@@ -106,6 +111,12 @@ impl KeyService {
         } else {
             Ok(AdmissionDecision::Admitted(None))
         }
+    }
+
+    /// The worker that a grant records. A replica of an older program would drop it, and so differ from the others.
+    pub(super) fn worker_of(&self, call: &ReserveCall) -> Option<Worker> {
+        let is_known = !call.worker.is_empty() && self.config.cluster_config().version.keeps_work();
+        is_known.then(|| Worker(NonZeroU32::new(crc32c::crc32c(call.worker.as_bytes())).unwrap_or(NonZeroU32::MIN)))
     }
 
     /// Refuses a grant if the move of its tenant does not allow this caller.
@@ -304,6 +315,7 @@ impl LeaderCall<'_> {
             | KeyReply::Released
             | KeyReply::Extended { .. }
             | KeyReply::Checkpointed
+            | KeyReply::Kept(_)
             | KeyReply::Claimed(_)
             | KeyReply::NotClaimable(_)
             | KeyReply::Resolved(_)

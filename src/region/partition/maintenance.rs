@@ -52,6 +52,7 @@ impl Region {
     pub(crate) async fn monitor(self: Arc<Self>) {
         loop {
             self.keys.admission.demand.next_beat();
+            self.keys.admission.pauses.forget();
             let batch_period = self.keys.admission.shedding.next_batch_period();
             let is_behind = !batch_period.is_zero() && self.keys.admission.replays.is_on();
             self.keys.admission.is_behind.store(is_behind, Ordering::Relaxed);

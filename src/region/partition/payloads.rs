@@ -68,15 +68,17 @@ impl Partition {
         let own = self.read(self.group.record(key))?;
         let merged = self.read(self.global_view.as_ref().map(|view| view.replica.record(key)).transpose())?.flatten();
         let completed_at = first_completion(own.as_ref(), merged.as_ref());
-        let (digests, checkpoint, story): (BTreeSet<Digest>, _, _) = match (group.id().is_global(), own, merged) {
-            (true, _, Some(merged)) => (
-                merged.envelopes().collect(),
-                merged.checkpoint_update.and_then(|update| update.checkpoint),
-                merged.story,
-            ),
-            (false, Some(own), _) => (own.envelopes().collect(), own.checkpoint, own.story),
-            (true, _, None) | (false, None, _) => Default::default(),
-        };
+        let (digests, checkpoint, story, delivery): (BTreeSet<Digest>, _, _, _) =
+            match (group.id().is_global(), own, merged) {
+                (true, _, Some(merged)) => (
+                    merged.envelopes().collect(),
+                    merged.checkpoint_update.and_then(|update| update.checkpoint),
+                    merged.story,
+                    merged.delivery,
+                ),
+                (false, Some(own), _) => (own.envelopes().collect(), own.checkpoint, own.story, own.delivery),
+                (true, _, None) | (false, None, _) => Default::default(),
+            };
         let mut rewrite = KeyRewrite { key: key.clone(), replacements: Vec::new() };
         if let Some(checkpoint) = checkpoint {
             let stored = StoredPayload::checkpoint(&checkpoint);
@@ -87,6 +89,10 @@ impl Partition {
         if let Some(story) = story.filter(|story| !story.request.data.is_empty()) {
             let stored = StoredPayload::request(&story.request);
             rewrite.replacements.extend(self.with_vault(|vault| vault.replacement(key, &stored, story.began_at))?);
+        }
+        if let Some(delivery) = delivery {
+            let stored = StoredPayload::delivery(&delivery);
+            rewrite.replacements.extend(self.with_vault(|vault| vault.replacement(key, &stored, delivery.stored_at))?);
         }
         for digest in digests {
             let Some(bytes) = self.read(group.store().stored_envelope(key, &digest))? else { continue };

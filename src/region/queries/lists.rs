@@ -21,7 +21,8 @@ use crate::region::partition::Partition;
 use crate::rules::multi_region::key_resolution::listed_record;
 use crate::rules::multi_region::merge::MergedRecord;
 use crate::rules::reservation::Record;
-use crate::rules::reservation::held::{self, HeldEndpoint};
+use crate::rules::reservation::held::{self, HeldEndpoint, Waiting};
+use crate::rules::reservation::pause::PausedEndpoint;
 use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::summary::{KeyFilter, KeySummary};
 use crate::storage::codec;
@@ -106,10 +107,24 @@ impl KeyQueries<'_> {
     /// The endpoints with held keys, of all tenants and regions, as this node has applied them. The one with the oldest
     /// request comes first. Reads no record.
     pub(crate) fn held(self) -> Vec<HeldEndpoint> {
+        self.count(Waiting::ForVerdict)
+    }
+
+    /// The same for the keys with the delivery of a webhook.
+    pub(crate) fn kept(self) -> Vec<HeldEndpoint> {
+        self.count(Waiting::ToRun)
+    }
+
+    /// The endpoints on which work is paused in this region.
+    pub(crate) fn paused(self) -> Vec<PausedEndpoint> {
+        self.region.keys.admission.pauses.paused()
+    }
+
+    fn count(self, waiting: Waiting) -> Vec<HeldEndpoint> {
         // A regional record stays held after another region has resolved its key, so the merged ones count.
         let of = |partition: &Partition| match &partition.global_view {
-            Some(view) => view.replica.group().held_endpoints(),
-            None => partition.group.held_endpoints(),
+            Some(view) => view.replica.group().held_endpoints(waiting),
+            None => partition.group.held_endpoints(waiting),
         };
         held::add_up(self.region.partitions.iter().flat_map(of))
     }
@@ -146,6 +161,7 @@ impl KeyQueries<'_> {
 /// The index that has every key that a filter selects, if there is one.
 fn index_for(filter: &KeyFilter) -> Option<KeyedRows> {
     match filter.state {
+        _ if filter.kept => Some(KeyedRows::Kept),
         _ if filter.failed => Some(KeyedRows::Failed),
         _ if filter.unfinished => Some(KeyedRows::Unfinished),
         Some(RecordState::Lapsed | RecordState::OutcomeUnknown) => Some(KeyedRows::Unfinished),
@@ -170,6 +186,8 @@ impl Partition {
             (Some(merged), Some(view)) => {
                 (listed_record(own, &merged, &view.own_region, key.time_ms())?, merged.changed_at)
             }
+            // A regional record keeps its delivery after the event has run in another region, and has expired there.
+            (None, Some(_)) if filter.kept => return None,
             _ => (own?, LogTime::default()),
         };
         filter.matches(&record, replicated_at).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?

@@ -28,6 +28,7 @@ async fn add_expiring(partition: &Partition, key: &RecordKey) {
         doubt: Doubt::Settled,
         expected_token: None,
         request: None,
+        worker: None,
     };
     let reply = propose(CommandKind::Reserve(Box::new(reserve))).await;
     let KeyReply::Granted(grant) = reply else { panic!("{reply:?}") };

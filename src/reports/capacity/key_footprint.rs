@@ -76,6 +76,7 @@ impl KeyFootprint {
                 doubt: Doubt::Settled,
                 expected_token: None,
                 request: None,
+                worker: None,
             })),
         };
         let in_progress = decide(None, &reserve, &context(0)).record?;

@@ -80,6 +80,8 @@ kinds! {
     OF_USE:
     OUTCOMES_UNKNOWN = "outcomes_unknown" PAGE "HoldfastOutcomesUnknown" "unknown-outcomes";
     INDEFINITE = "indefinite_failures" PAGE "HoldfastIndefiniteFailures" "slow-node";
+    WORK_PAUSED = "work_paused" TICKET "HoldfastWorkPaused" "unknown-outcomes";
+    EVENTS_KEPT = "events_kept" TICKET "HoldfastEventsKept" "unknown-outcomes";
     CONFLICTS = "conflicts_open" TICKET "HoldfastConflictsOpen" "conflicts";
     VERDICT_CONTRADICTED = "verdict_contradicted" TICKET "HoldfastVerdictContradicted" "unknown-outcomes";
     OVERLOADED = "overloaded" TICKET "HoldfastOverloaded" "slow-node";

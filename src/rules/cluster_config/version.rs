@@ -1,7 +1,7 @@
 //! The version of a cluster: which operations and rules its nodes use.
 //!
 //! The active version is part of the cluster configuration, so that it changes at one position of a log. A cluster at
-//! [`ClusterVersion::LAST_RELEASE`] keeps it until an operator raises it, and until then each node can return to the last
+//! [`ClusterVersion::LAST_RELEASE`] or a later one keeps it until an operator raises it, and until then each node can return to the last
 //! release. An earlier cluster raises itself. docs/internals/formats.md lists what each version adds.
 
 use std::fmt;
@@ -13,10 +13,10 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The version of a cluster whose configuration names none.
     pub const FIRST: Self = Self(10);
-    /// The version of the last release: the only earlier one in which this program serves.
+    /// The earliest version in which this program serves. The last release serves in it too.
     pub const LAST_RELEASE: Self = Self(16);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(17);
+    pub const NEWEST: Self = Self(18);
 
     /// Whether every node stores the caller that a key belongs to.
     pub(crate) const fn has_owners(self) -> bool {
@@ -41,6 +41,11 @@ impl ClusterVersion {
     /// Whether every node keeps the key of an unfinished saga beyond its retention.
     pub(crate) const fn keeps_sagas(self) -> bool {
         self.0 >= 17
+    }
+
+    /// Whether every node stores the delivery of a webhook, and the worker of an attempt.
+    pub(crate) const fn keeps_work(self) -> bool {
+        self.0 >= 18
     }
 }
 

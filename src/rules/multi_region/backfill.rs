@@ -66,6 +66,7 @@ pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, reg
         checkpoint_update: placed,
         is_registered: false,
         retracted: retracted.collect(),
+        delivery: record.delivery.clone(),
     };
     let one = |attempt| KeyChange {
         key: key.clone(),
@@ -74,6 +75,7 @@ pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, reg
         is_registered: false,
         story: None,
         retracted: Vec::new(),
+        delivery: None,
     };
     let has_content = |change: &KeyChange| !change.attempts.is_empty() || change.checkpoint_update.is_some();
     [first].into_iter().chain(late.into_iter().map(one)).filter(has_content).collect()
@@ -88,6 +90,7 @@ pub(crate) fn is_merged(merged: &merge::MergedRecord, change: &KeyChange) -> boo
         .iter()
         .all(|attempt| after.merge_attempt(attempt.clone(), &DecisionLimits::STANDARD).is_empty());
     change.checkpoint_update.iter().cloned().for_each(|placed| after.merge_checkpoint(placed));
+    after.merge_delivery(change.delivery.as_deref());
     is_kept && after == *merged
 }
 
@@ -131,6 +134,7 @@ mod tests {
             doubt,
             expected_token: known,
             request: None,
+            worker: None,
         }))
     }
 

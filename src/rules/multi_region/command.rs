@@ -9,6 +9,7 @@ use crate::rules::multi_region::attempt::{CheckpointUpdate, GrantName, Replicate
 use crate::rules::multi_region::conflicts::{TaskId, TaskVerdict};
 use crate::rules::multi_region::electorate::Electorate;
 use crate::rules::multi_region::state::{ConsistencyRevision, StreamId};
+use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::story::Story;
 
 /// Brings a home under the global group, in the state that it has in its acting region. All earlier epochs count as
@@ -168,6 +169,8 @@ pub struct KeyChange {
     pub story: Option<Box<Story>>,
     /// The completions that this change retracts (R23).
     pub retracted: Vec<(GrantName, Digest)>,
+    /// The delivery of a webhook, if this change has stored one.
+    pub delivery: Option<Box<KeptDelivery>>,
 }
 
 /// Starts a new incarnation of a region whose data went back in time: it was restored from a backup, or its quorum was

@@ -144,7 +144,7 @@ pub(crate) fn record_of_foreign_grants(
 ) -> Option<Record> {
     let attempts: Vec<Attempt> = foreign_local_grants(own, Some(merged), me).filter_map(as_regional_attempt).collect();
     let record = Record::with_attempts(merged.endpoint()?.clone(), merged.terms()?, attempts);
-    let record = Record { story: merged.story.clone(), ..record };
+    let record = Record { story: merged.story.clone(), delivery: merged.delivery.clone(), ..record };
     (!record.attempts.is_empty()).then_some(record)
 }
 

@@ -11,7 +11,7 @@
 //! **Dependent on the order of the global log:** when a loser was found, its place in the ledger and the state of its
 //! task ([`conflicts`](super::conflicts)); that a grant in progress in the unreplicated tail of a `global` epoch is
 //! void (`stream_merge`); which grants a full record keeps ([`MergedRecord::merge_attempt`]); when the record last
-//! changed, and so when it expires; its story.
+//! changed, and so when it expires; its story; whether a delivery outlasts a completion that is retracted later.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,7 @@ use crate::rules::multi_region::attempt::{
 use crate::rules::multi_region::conflicts::Conflict;
 use crate::rules::multi_region::registration::Origin;
 use crate::rules::multi_region::state::DecisionLimits;
+use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse, Record};
 use crate::rules::reservation::story::Story;
 
@@ -49,6 +50,8 @@ pub struct MergedRecord {
     pub story: Option<Box<Story>>,
     /// The completions that operators have retracted. Their envelopes stay until the record is removed.
     pub retracted: BTreeSet<(GrantName, Digest)>,
+    /// The delivery of a webhook whose event has not run yet.
+    pub delivery: Option<Box<KeptDelivery>>,
 }
 
 /// The winning grant, and the response that retries get if it completed.
@@ -79,6 +82,7 @@ impl MergedRecord {
             is_registered: false,
             story: None,
             retracted: BTreeSet::new(),
+            delivery: None,
         }
     }
 
@@ -194,6 +198,16 @@ impl MergedRecord {
         let fits = |story: &Story| story.fits(answer, is_open);
         self.story =
             newer.filter(|story| fits(story)).cloned().map(Box::new).or(self.story.take().filter(|old| fits(old)));
+    }
+
+    /// Keeps the delivery of the higher rank, or none if the key has an answer (R25).
+    pub fn merge_delivery(&mut self, other: Option<&KeptDelivery>) {
+        if let Some(other) = other.filter(|other| other.outranks(self.delivery.as_deref())) {
+            self.delivery = Some(Box::new(other.clone()));
+        }
+        if self.delivery.is_some() && self.answer().is_some() {
+            self.delivery = None;
+        }
     }
 
     /// The digests of the key's envelopes. A retracted one is missing if its completion never arrived.
@@ -355,7 +369,7 @@ impl MergedRecord {
     /// whichever is latest. `key_time_ms` is in milliseconds since the Unix epoch.
     ///
     /// `None` while a grant of a key without an answer is in progress or lapsed under `on_lapse = "hold"`, and
-    /// while its saga is unfinished. Beside an
+    /// while its saga is unfinished or it has a delivery. Beside an
     /// answer, a grant in progress keeps the record for one lease at the most. A `local` grant counts as lapsed: if its
     /// region is lost, no outcome is ever reported (R17).
     #[must_use]
@@ -368,7 +382,7 @@ impl MergedRecord {
             ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => false,
         });
         let checkpoint = self.checkpoint_update.as_ref().and_then(|update| update.checkpoint.as_ref());
-        if (waits || checkpoint.is_some_and(Checkpoint::is_kept)) && answer.is_none() {
+        if (waits || self.delivery.is_some() || checkpoint.is_some_and(Checkpoint::is_kept)) && answer.is_none() {
             return None;
         }
         let running = self.attempts.iter().map(|attempt| match attempt.phase {

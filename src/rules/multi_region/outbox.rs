@@ -28,7 +28,11 @@ pub fn mutation_for(
     let retracted = Vec::from_iter(retracted.map(|one| (GrantName::new(one.token, &commit.region), one.envelope)));
     let answered =
         after.answered_elsewhere || (retracted.is_empty() && before.is_some_and(|before| before.answer.is_some()));
-    let changed = after.attempts.iter().filter(|attempt| was(attempt) != Some(*attempt));
+    let known = before.and_then(|before| before.delivery.as_deref());
+    let delivery = after.delivery.as_ref().filter(|delivery| delivery.outranks(known)).cloned();
+    // A delivery goes with the grant that it has met, so that no merged record is without a grant.
+    let met = after.current_attempt().filter(|_| delivery.is_some());
+    let changed = after.attempts.iter().filter(|attempt| was(attempt) != Some(*attempt) || met == Some(*attempt));
     let attempts: Vec<ReplicatedAttempt> = changed
         .map(|attempt| ReplicatedAttempt {
             token: GrantName::new(attempt.token, &commit.region),
@@ -56,7 +60,7 @@ pub fn mutation_for(
     // Most requests complete with the mutation after their grant, and need no story in other regions.
     let is_grant = attempts.iter().any(|attempt| attempt.flagged.is_some());
     let (story, is_registered) = (after.story.clone().filter(|_| !is_grant), after.is_registered());
-    KeyChange { key: key.clone(), attempts, checkpoint_update: placed, is_registered, story, retracted }
+    KeyChange { key: key.clone(), attempts, checkpoint_update: placed, is_registered, story, retracted, delivery }
 }
 
 const fn is_running(attempt: &record::Attempt) -> bool {
@@ -145,6 +149,7 @@ mod tests {
             doubt: Doubt::Lost,
             expected_token: None,
             request: None,
+            worker: None,
         }))
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::base::ids::Epoch;
+use crate::base::ids::FencingToken;
 use crate::rules::multi_region::attempt::{LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase};
 use crate::rules::multi_region::merge;
 use crate::rules::reservation::correct::Retraction;
@@ -304,9 +305,12 @@ pub fn missing_import(
         Some(placed) => placed.checkpoint.clone(),
         None => own.and_then(|own| own.checkpoint.clone()),
     };
-    // The last grant of a released key is imported if it left a recovery point: the next attempt gets it.
+    let known = own.and_then(|own| own.delivery.as_deref());
+    let delivery = merged.delivery.as_ref().filter(|delivery| !is_known && delivery.outranks(known));
+    // The last grant of a released key is imported if it left a recovery point or a delivery, which need a record.
+    let has_remains = checkpoint.is_some() || delivery.is_some();
     let last = merged.attempts.last().map(|attempt| attempt.token.fencing);
-    let leaves = |attempt: &record::Attempt| own.is_none() && checkpoint.is_some() && last == Some(attempt.token);
+    let leaves = |attempt: &record::Attempt| own.is_none() && has_remains && last == Some(attempt.token);
     let attempts: Vec<record::Attempt> = attempts
         .filter(|attempt| {
             let known = own.and_then(|own| own.attempts.iter().find(|one| one.token == attempt.token));
@@ -323,19 +327,31 @@ pub fn missing_import(
     let retracts = own.is_some_and(|own| {
         retracted.iter().any(|one| !own.retracted.contains(one) || (own.answered_elsewhere && !answered))
     });
-    if attempts.is_empty() && !changes_checkpoint && !is_answer && !retracts {
+    let adds_delivery = own.is_some() && delivery.is_some();
+    if attempts.is_empty() && !changes_checkpoint && !is_answer && !retracts && !adds_delivery {
         return None;
     }
     let (endpoint, terms) = (merged.endpoint()?.clone(), merged.terms()?);
     let story = merged.story.clone().filter(|_| !answered && !attempts.is_empty());
-    Some(Import { endpoint, terms, attempts, checkpoint, is_newer_checkpoint, answered, story, retracted })
+    Some(Import {
+        endpoint,
+        terms,
+        attempts,
+        checkpoint,
+        is_newer_checkpoint,
+        answered,
+        story,
+        retracted,
+        delivery: delivery.cloned(),
+        drops_delivery: false,
+    })
 }
 
 /// What a region releases of a key whose merged record was removed, so that the key does not come back; `None` if there
 /// is nothing.
 ///
 /// These are the grants without an outcome whose epoch is settled or retired (`is_over`): the key ended without them,
-/// so they count as released.
+/// so they count as released. A delivery goes too: a merged record with one is removed only after its event has run.
 #[must_use]
 pub(crate) fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> bool) -> Option<Import> {
     let waits = |attempt: &&record::Attempt| match attempt.phase {
@@ -345,7 +361,9 @@ pub(crate) fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> boo
     let over = own.attempts.iter().filter(waits).filter(|attempt| is_over(attempt.token.epoch));
     let attempts: Vec<_> =
         over.map(|attempt| record::Attempt { phase: record::Phase::Released, ..attempt.clone() }).collect();
-    if attempts.is_empty() || own.is_answered() {
+    let is_ended = |last: FencingToken| last.epoch >= Epoch::FIRST && is_over(last.epoch);
+    let drops_delivery = own.delivery.is_some() && own.last_token().is_some_and(is_ended);
+    if (attempts.is_empty() && !drops_delivery) || own.is_answered() {
         return None;
     }
     let (endpoint, terms) = (own.endpoint.clone(), own.terms);
@@ -358,6 +376,8 @@ pub(crate) fn import_of_removed_key(own: &Record, is_over: impl Fn(Epoch) -> boo
         answered: false,
         story: None,
         retracted: Vec::new(),
+        delivery: None,
+        drops_delivery,
     })
 }
 

@@ -223,6 +223,7 @@ fn merge<R: RowReader>(
         record.merge_checkpoint(placed.clone());
     }
     record.merge_story(change.story.as_deref().filter(|_| !is_other_home));
+    record.merge_delivery(change.delivery.as_deref().filter(|_| !is_other_home || stream.is_local()));
     if before.as_ref() == Some(&record) && not_kept.is_empty() {
         return Ok(());
     }

@@ -3,6 +3,8 @@
 use crate::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::base::time::LogTime;
 use crate::rules::reservation::correct::Correction;
+use crate::rules::reservation::delivery::Keep;
+use crate::rules::reservation::pause::Worker;
 use crate::rules::reservation::presume::Presume;
 use crate::rules::reservation::record::{Checkpoint, GrantTerms};
 use crate::rules::reservation::story::RequestDetails;
@@ -38,6 +40,8 @@ pub struct Reserve {
     pub expected_token: Option<FencingToken>,
     /// Begins the story of the key. `None` before version 17 of the cluster.
     pub request: Option<RequestDetails>,
+    /// The worker in that story. `None` before version 18 of the cluster.
+    pub worker: Option<Worker>,
 }
 
 /// Records the outcome of a grant.
@@ -150,6 +154,8 @@ pub enum CommandKind {
     Presume(Box<Presume>),
     /// Replaces a stored failure or a verdict. From version 17 of the cluster.
     Correct(Box<Correction>),
+    /// Stores the delivery of a webhook. From version 18 of the cluster.
+    Keep(Box<Keep>),
 }
 
 impl CommandKind {
@@ -157,7 +163,7 @@ impl CommandKind {
     #[must_use]
     pub fn token(&self) -> Option<FencingToken> {
         match self {
-            Self::Reserve(_) | Self::Claim { .. } => None,
+            Self::Reserve(_) | Self::Claim { .. } | Self::Keep(_) => None,
             Self::Complete(complete) => Some(complete.token),
             Self::Correct(correction) => Some(correction.attempt.token),
             Self::Presume(presume) => Some(FencingToken::presumed(presume.epoch)),

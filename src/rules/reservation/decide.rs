@@ -7,7 +7,7 @@ use crate::rules::reservation::command::{CommandKind, Doubt, KeyCommand, KeyCont
 use crate::rules::reservation::record::{Attempt, Checkpoint, EventKind, OnLapse, Phase, Record};
 use crate::rules::reservation::reply::{Grant, KeyDecision, KeyReply, Limit};
 use crate::rules::reservation::story::Story;
-use crate::rules::reservation::{complete, correct, invariants, presume, settle};
+use crate::rules::reservation::{complete, correct, delivery, invariants, presume, settle};
 
 /// Decides a command from the key's record and the entry's context alone, so every replica gets the same result at any
 /// time.
@@ -39,8 +39,9 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         CommandKind::Void { token } => settle::void(record, *token, context),
         CommandKind::Presume(presumed) => presume::presume(record, presumed, context),
         CommandKind::Correct(correction) => correct::correct(record, correction, context),
+        CommandKind::Keep(keep) => delivery::keep(record, keep, context),
     };
-    decision.record.iter_mut().for_each(Record::end_story);
+    decision.record.iter_mut().for_each(Record::drop_request_data);
     invariants::assert_decision(record, &decision, context);
     decision
 }
@@ -126,6 +127,11 @@ fn compare(granted: &Fingerprint, requested: &Fingerprint) -> Comparison {
         return Comparison::OtherMethod(granted.method());
     }
     if granted.digest == requested.digest { Comparison::Same } else { Comparison::Other }
+}
+
+/// Whether a request is the one that was granted, and of the same caller.
+pub(super) fn is_same_request(granted: &Fingerprint, requested: &Fingerprint) -> bool {
+    matches!(compare(granted, requested), Comparison::Same)
 }
 
 /// Returns the reply for a completed key; `None` if the key has no answer.
@@ -231,8 +237,9 @@ fn grant(record: Option<&Record>, reserve: &Reserve, context: &KeyContext) -> Ke
     };
     next.endpoint = reserve.endpoint.clone();
     next.terms = record.map_or(reserve.terms, |record| reserve.terms.at_least(record.terms));
+    let (began_at, worker) = (context.now, reserve.worker);
     next.story =
-        reserve.request.clone().map(|request| Box::new(Story { began_at: context.now, request, ..Story::default() }));
+        reserve.request.clone().map(|request| Box::new(Story { began_at, request, worker, ..Story::default() }));
     let granted = add_attempt(&mut next, attempt, EventKind::Granted, "", context);
     KeyDecision::changed(KeyReply::Granted(Box::new(granted)), next)
 }

@@ -1,4 +1,4 @@
-//! Counts held keys by tenant and endpoint as their records change, so that gauges and pages need no scan.
+//! Counts held keys and kept deliveries by tenant and endpoint as their records change, so that gauges and pages need no scan.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,23 @@ use crate::base::time::LogTime;
 /// The held keys of one group, by the second in which their request began. An outage holds many keys within few
 /// seconds, so this is far smaller than a list of them.
 #[derive(Debug, Default)]
-pub(crate) struct HeldKeys(BTreeMap<(TenantId, EndpointName), (u64, BTreeMap<u64, u32>)>);
+pub(crate) struct HeldKeys(BTreeMap<(Waiting, TenantId, EndpointName), (u64, BySecond)>);
+
+type BySecond = BTreeMap<u64, u32>;
+
+/// What a counted key waits for. It may wait for both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Waiting {
+    /// It is held.
+    ForVerdict,
+    /// It has the delivery of a webhook.
+    ToRun,
+}
 
 /// A key that has become held, or is no longer.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldChange {
+    pub(crate) waiting: Waiting,
     pub(crate) tenant: TenantId,
     pub(crate) endpoint: EndpointName,
     pub(crate) began_at: LogTime,
@@ -31,8 +43,8 @@ pub(crate) struct HeldEndpoint {
 }
 
 impl HeldKeys {
-    pub(crate) fn apply(&mut self, HeldChange { tenant, endpoint, began_at, is_added }: HeldChange) {
-        let (name, second) = ((tenant, endpoint), began_at.unix_ms() / 1_000);
+    pub(crate) fn apply(&mut self, HeldChange { waiting, tenant, endpoint, began_at, is_added }: HeldChange) {
+        let (name, second) = ((waiting, tenant, endpoint), began_at.unix_ms() / 1_000);
         let (keys, by_second) = self.0.entry(name.clone()).or_default();
         let of_second = by_second.entry(second).or_default();
         debug_assert!(is_added || *of_second > 0, "only a key that was counted is removed");
@@ -49,8 +61,9 @@ impl HeldKeys {
         }
     }
 
-    pub(crate) fn endpoints(&self) -> impl Iterator<Item = HeldEndpoint> {
-        self.0.iter().filter_map(|((tenant, endpoint), (keys, by_second))| {
+    pub(crate) fn endpoints(&self, wanted: Waiting) -> impl Iterator<Item = HeldEndpoint> {
+        let counted = self.0.iter().filter(move |((waiting, ..), _)| *waiting == wanted);
+        counted.filter_map(|((_, tenant, endpoint), (keys, by_second))| {
             let oldest = LogTime::from_unix_ms(by_second.first_key_value()?.0 * 1_000);
             Some(HeldEndpoint { tenant: tenant.clone(), endpoint: endpoint.clone(), keys: *keys, oldest })
         })

@@ -13,6 +13,7 @@ use crate::base::limits;
 use crate::rules::reservation::command::KeyContext;
 use crate::rules::reservation::complete::mark_answered_elsewhere;
 use crate::rules::reservation::correct::Retraction;
+use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::invariants;
 use crate::rules::reservation::record::{Attempt, Checkpoint, GrantTerms, Phase, Record};
 use crate::rules::reservation::settle::set_idle_expiry;
@@ -37,6 +38,10 @@ pub struct Import {
     pub story: Option<Box<Story>>,
     /// All completions that operators have retracted.
     pub retracted: Vec<Retraction>,
+    /// The delivery of the merged record, if it outranks that of the regional one.
+    pub delivery: Option<Box<KeptDelivery>>,
+    /// The key has ended in another region, so the delivery of the regional record must not run.
+    pub drops_delivery: bool,
 }
 
 /// Returns the new regional record. `None` if the import adds nothing to it.
@@ -44,7 +49,7 @@ pub struct Import {
 /// * A grant that the record has moves to the imported phase if that is later, and never back.
 /// * A grant that it does not have and that may have executed is added in the order of tokens, unless the key is
 ///   answered. It can be claimed or resolved here, and the next grant is flagged.
-/// * A released grant that it does not have is ignored, unless it left a checkpoint for the next one. So is an answered
+/// * A released grant that it does not have is ignored, unless it left a checkpoint or a delivery for the next one. So is an answered
 ///   key without a regional record.
 /// * A retracted completion no longer counts. If the key has no other, it is no longer answered (R23).
 #[must_use]
@@ -58,7 +63,7 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
     let mut changed = record.is_some() && retract(&mut next, import);
     let is_answer = import.answered && record.is_some() && !next.is_answered();
     changed |= is_answer;
-    let leaves = record.is_none() && import.checkpoint.is_some();
+    let leaves = record.is_none() && (import.checkpoint.is_some() || import.delivery.is_some());
     for attempt in &import.attempts {
         let takes = !import.answered && !next.is_answered() && has_room(&next);
         match next.attempts.iter_mut().find(|known| known.token == attempt.token) {
@@ -83,6 +88,14 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
         next.checkpoint = import.checkpoint.clone();
         changed = true;
     }
+    changed |= import.drops_delivery && next.delivery.take().is_some();
+    if let Some(delivery) = import.delivery.as_ref().filter(|delivery| delivery.outranks(next.delivery.as_deref()))
+        && !next.is_answered()
+        && !next.attempts.is_empty()
+    {
+        next.delivery = Some(delivery.clone());
+        changed = true;
+    }
     if !changed {
         return None;
     }
@@ -94,7 +107,7 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
         set_idle_expiry(&mut next, context);
         next.story = import.story.clone().or(next.story);
     }
-    next.end_story();
+    next.drop_request_data();
     invariants::assert_change(record, &next);
     Some(next)
 }
@@ -204,6 +217,8 @@ mod tests {
             answered: false,
             story: None,
             retracted: Vec::new(),
+            delivery: None,
+            drops_delivery: false,
         }
     }
 
@@ -243,6 +258,7 @@ mod tests {
                 expected_token: record.last_token(),
                 doubt: Doubt::Settled,
                 request: None,
+                worker: None,
             };
             let command = KeyCommand { epoch: Epoch(3), kind: CommandKind::Reserve(Box::new(reserve)) };
             let reply = decide(Some(&record), &command, &context(3)).reply;

@@ -5,6 +5,7 @@
 //! takes over grants), [`correct`] (replaces a failure or a verdict), [`import`] (adds grants of other regions), [`presume`] (adds one that they may have made),
 //! [`sweep`] (decides when a record is removed), [`summary`] (what lists show of a record),
 //! [`story`] (what a person needs to settle a key), [`held`] (counts held keys),
+//! [`delivery`] (keeps the delivery of a webhook), [`pause`] (delays the work of failing workers),
 //! [`saga_stage`] (the order of a saga's checkpoints), [`invariants`] (what every change of a record keeps).
 //!
 //! Deliberately absent: clocks, randomness, storage, logging. Time and positions come from the log entry; a refusal is
@@ -14,9 +15,11 @@ pub mod command;
 pub(crate) mod complete;
 pub mod correct;
 pub mod decide;
+pub mod delivery;
 pub(crate) mod held;
 pub mod import;
 pub(crate) mod invariants;
+pub mod pause;
 pub mod presume;
 pub mod record;
 pub mod reply;

@@ -7,6 +7,7 @@ use crate::base::limits;
 use crate::base::time::LogTime;
 use crate::rules::reservation::command::{ClaimScope, KeyContext};
 use crate::rules::reservation::correct::Retraction;
+use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::saga_stage::SagaStage;
 use crate::rules::reservation::story::{SILENCE, Story};
 
@@ -168,6 +169,8 @@ pub enum EventKind {
     Adopted,
     /// A region that cannot be reached may have made a grant.
     Presumed,
+    /// The delivery of a webhook was stored.
+    Kept,
 }
 
 /// An event in a key's history.
@@ -241,6 +244,8 @@ pub struct Record {
     pub story: Option<Box<Story>>,
     /// The completions that operators have retracted. Their envelopes stay until the record is removed.
     pub retracted: Vec<Retraction>,
+    /// The delivery of a webhook whose event has not run yet.
+    pub delivery: Option<Box<KeptDelivery>>,
 }
 
 /// The state of a key.
@@ -302,6 +307,7 @@ impl Record {
             home: None,
             story: None,
             retracted: Vec::new(),
+            delivery: None,
         }
     }
 
@@ -444,7 +450,7 @@ impl Record {
         }
     }
 
-    /// When the record may be removed. `None` while it is in progress, its outcome is unknown, or its saga is unfinished.
+    /// When the record may be removed. `None` while it is in progress, its outcome is unknown, or it has kept work.
     #[must_use]
     pub fn expires_at(&self) -> Option<LogTime> {
         self.answer.map(|answer| answer.expires_at).or(self.idle_expires_at)
@@ -489,8 +495,18 @@ impl Record {
         self.history.iter().map(|event| event.kind).rfind(decides) == Some(EventKind::Resolved)
     }
 
-    /// Removes a story that no longer describes the key, and with it the path of its request.
-    pub(super) fn end_story(&mut self) {
+    /// Whether the key has work that only the store may still know of: an unfinished saga, or a webhook's event. Without
+    /// an answer such a key never expires.
+    pub(super) fn has_kept_work(&self) -> bool {
+        self.delivery.is_some() || self.checkpoint.as_ref().is_some_and(Checkpoint::is_kept)
+    }
+
+    /// Removes a story that no longer describes the key, and with it the path of its request. Removes the delivery of an
+    /// event that has run.
+    pub(super) fn drop_request_data(&mut self) {
+        if self.is_answered() {
+            self.delivery = None;
+        }
         let (answer, is_open) = (self.answer.map(|answer| answer.envelope), !self.is_answered() && self.is_bound());
         self.story.take_if(|story| !story.fits(answer, is_open));
     }

@@ -2,6 +2,7 @@
 
 use crate::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, FingerprintMethod};
 use crate::base::time::LogTime;
+use crate::rules::reservation::delivery::Keeping;
 use crate::rules::reservation::record::{Checkpoint, Record, RecordState, StoredAnswer};
 
 /// A grant as decided. The region adds the text of the token and the remaining lease.
@@ -68,11 +69,13 @@ pub enum Limit {
     EndpointClientRate,
     /// A scope exceeds the rate of new keys that the endpoint's policy allows.
     EndpointScopeRate,
+    /// The attempts of the worker or the endpoint keep ending as held.
+    Paused,
 }
 
 impl Limit {
     /// All limits.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Attempts,
         Self::TenantKeys,
         Self::TenantBytes,
@@ -84,6 +87,7 @@ impl Limit {
         Self::EndpointRate,
         Self::EndpointClientRate,
         Self::EndpointScopeRate,
+        Self::Paused,
     ];
 }
 
@@ -144,6 +148,8 @@ pub enum KeyReply {
     },
     /// The checkpoint is stored.
     Checkpointed,
+    /// What has become of a delivery.
+    Kept(Keeping),
     /// The key was claimed.
     Claimed(Box<Grant>),
     /// The key cannot be claimed, because its outcome is not unknown.

@@ -9,7 +9,7 @@
 //!   next grant is flagged.
 //! * Extend, Checkpoint: the running grant.
 //! * Claim: names no grant. The key's state is in the claim's scope, or the same nonce claimed the running grant.
-//! * Resolve: the last grant, if the lease of the current one has expired or its saga is suspended. A repeated verdict finds the key resolved,
+//! * Resolve: the last grant, if the lease of the current one has expired, or the key is free and has kept work. A repeated verdict finds the key resolved,
 //!   and is refused as stale with the resulting state: the operator has to check whether that is the intended one.
 //! * Lapse: the running grant, in the lease that has expired.
 //! * Void: the running grant in its first lease. An extended one was returned to a client.
@@ -77,11 +77,11 @@ fn release_grant(record: &Record, token: FencingToken, event: EventKind, context
     next
 }
 
-/// Sets the expiry of a record without an answer. It has none while it is in progress, its outcome is unknown, or its
-/// saga is unfinished.
+/// Sets the expiry of a record without an answer. It has none while it is in progress, its outcome is unknown, or it
+/// has [kept work](Record::has_kept_work).
 pub(super) fn set_idle_expiry(record: &mut Record, context: &KeyContext) {
     record.idle_expires_at = match record.state() {
-        _ if record.checkpoint.as_ref().is_some_and(Checkpoint::is_kept) => None,
+        _ if record.has_kept_work() => None,
         RecordState::Released | RecordState::Lapsed => Some(expiry(record.terms.retention_ms, context)),
         RecordState::Absent | RecordState::InProgress | RecordState::OutcomeUnknown | RecordState::Completed => None,
     };
@@ -182,8 +182,11 @@ pub(super) fn resolve(
     let Some(record) = record else { return stale };
     let open = match record.state() {
         RecordState::OutcomeUnknown | RecordState::Lapsed => true,
-        // A suspended saga never expires, so only a person can end one that no program continues.
-        RecordState::Released => record.checkpoint.as_ref().is_some_and(Checkpoint::is_kept),
+        // Kept work never expires, so only a person can end a saga that no program continues, or an event that must not run.
+        RecordState::Released => match verdict {
+            KeyVerdict::Executed(_) => record.has_kept_work(),
+            KeyVerdict::NotExecuted => record.checkpoint.as_ref().is_some_and(Checkpoint::is_kept),
+        },
         RecordState::Absent | RecordState::InProgress | RecordState::Completed => false,
     };
     if !open || record.last_token() != Some(token) {

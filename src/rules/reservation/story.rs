@@ -5,6 +5,7 @@
 
 use crate::base::ids::Digest;
 use crate::base::time::LogTime;
+use crate::rules::reservation::pause::Worker;
 
 /// The cause of an attempt whose service has reported none: it has crashed, hangs, or cannot reach the store.
 pub(crate) const SILENCE: &str = "silence";
@@ -23,6 +24,8 @@ pub struct Story {
     pub request: RequestDetails,
     /// The answer, once the key has one.
     pub ending: Ending,
+    /// Who executes the request, if it is a job or a signed webhook. From version 18 of the cluster.
+    pub worker: Option<Worker>,
 }
 
 /// The path and the correlation id of a request. They may be personal data, so they are protected like a response.

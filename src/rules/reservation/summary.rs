@@ -30,6 +30,8 @@ pub(crate) struct KeySummary {
     pub cause: Option<String>,
     /// See [`Record::revision`].
     pub revision: Option<u32>,
+    /// Whether it has the delivery of a webhook.
+    pub has_delivery: bool,
 }
 
 impl KeySummary {
@@ -50,6 +52,7 @@ impl KeySummary {
             began_at: record.began_at().unwrap_or(replicated_at),
             cause: record.cause().map(str::to_owned),
             revision: record.revision(),
+            has_delivery: record.delivery.is_some(),
         })
     }
 }
@@ -65,6 +68,8 @@ pub(crate) struct KeyFilter {
     pub endpoint: Option<EndpointName>,
     /// Whether its answer has to be a [stored failure](Record::has_failed).
     pub failed: bool,
+    /// Whether it has to have the delivery of a webhook.
+    pub kept: bool,
     /// Its [cause](Record::cause), or the first word of that.
     pub cause: Option<String>,
     /// Its last request began at this time or later.
@@ -82,6 +87,7 @@ impl KeyFilter {
             && (!self.unfinished || record.is_unfinished())
             && self.endpoint.as_ref().is_none_or(|endpoint| *endpoint == record.endpoint)
             && (!self.failed || record.has_failed())
+            && (!self.kept || record.delivery.is_some())
             && self.cause.as_ref().is_none_or(|wanted| record.cause().is_some_and(|cause| is_of_kind(cause, wanted)))
             && self.since <= began_at
             && self.until.is_none_or(|until| began_at < until)

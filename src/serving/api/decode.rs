@@ -19,7 +19,7 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, FencingToken, Fingerprint, FingerprintMethod, RecordKey, TenantId};
 use crate::base::limits;
 use crate::region::calls::{
-    CheckpointCall, ClaimCall, CompleteCall, ExtendCall, GrantCall, LookupCall, OperatorVerdict, ReleaseCall,
+    CheckpointCall, ClaimCall, CompleteCall, ExtendCall, GrantCall, KeepCall, LookupCall, OperatorVerdict, ReleaseCall,
     ReserveCall, ResolveCall,
 };
 use crate::rules::cluster_config::Signature;
@@ -85,6 +85,25 @@ pub(super) fn checkpoint(request: v1::CheckpointRequest) -> Result<CheckpointCal
         return Err(invalid(Code::CheckpointInvalid, "checkpoint", "checkpoint is missing: send its name and data"));
     };
     Ok(CheckpointCall { grant: grant(&tenant, &key, token)?, checkpoint: validate::checkpoint(checkpoint)? })
+}
+
+/// Parses a Keep.
+pub(super) fn keep(request: v1::KeepRequest, received: Monotonic) -> Result<KeepCall, ApiError> {
+    let refuse = |field, detail| Err(invalid(Code::InputInvalid, field, detail));
+    let (Some(message), Some(delivery)) = (request.reserve, request.delivery) else {
+        return refuse("delivery", "reserve or delivery is missing: send both");
+    };
+    let is_signed = match message.kind() {
+        v1::WorkKind::SignedWebhook => true,
+        v1::WorkKind::UnverifiedWebhook => false,
+        v1::WorkKind::Unspecified | v1::WorkKind::Job => {
+            return refuse("reserve.kind", "only the delivery of a webhook is kept: send the kind of its Reserve");
+        }
+    };
+    let ParsedReserve::WithDigest(call) = reserve(message, received)? else {
+        return refuse("reserve.request", "a webhook is compared by a digest: send that of its Reserve");
+    };
+    Ok(KeepCall { reserve: *call, is_signed, delivery: validate::delivery(delivery)? })
 }
 
 /// Parses a Lookup.
@@ -190,6 +209,8 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         shared,
         repeatable,
         correlation_id,
+        kind,
+        worker,
     } = request;
     let key = validate::record_key(&tenant, &key)?;
     validate::client_version(&client_version)?;
@@ -221,6 +242,7 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         caller: validate::caller(&caller)?,
         is_shared: shared,
         is_repeatable: repeatable,
+        worker: validate::worker(kind, worker)?,
         nonce: validate::nonce(&nonce)?,
         lease_ms: lease_ms.map(validate::lease_ms).transpose()?,
         wait: wait_ms.map(validate::wait).transpose()?.unwrap_or_default(),

@@ -128,6 +128,11 @@ impl Reservations for Services {
         self.call(&decode::checkpoint(authorized(request)?)?, timing).await
     }
 
+    async fn keep(&self, request: Request<v1::KeepRequest>) -> GrpcResult<v1::KeepResponse> {
+        let timing = CallTiming::now(&request);
+        self.call(&decode::keep(authorized(request)?, timing.received)?, timing).await
+    }
+
     async fn lookup(&self, request: Request<v1::LookupRequest>) -> GrpcResult<v1::LookupResponse> {
         let timing = CallTiming::now(&request);
         let caller = Caller::of(request.extensions());

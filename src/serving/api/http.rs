@@ -40,7 +40,7 @@ use utoipa::{IntoResponses, ToSchema};
 
 use self::responses::{
     CheckpointAnswer, ClaimAnswer, ClockAnswer, ClusterKeyAnswer, CompleteAnswer, Epoch, EpochsAnswer, ExtendAnswer,
-    KeyAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer, ResolveAnswer, StatusAnswer, TopologyAnswer,
+    KeepAnswer, KeyAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer, ResolveAnswer, StatusAnswer, TopologyAnswer,
 };
 use super::access::Caller;
 use super::error::{ApiError, Code, LEADER_HEADER, Problem};
@@ -107,6 +107,7 @@ pub(super) fn routes(calls: &JsonCalls) -> axum::Router {
         .route("/v1/release", post(release))
         .route("/v1/extend", post(extend))
         .route("/v1/checkpoint", post(checkpoint))
+        .route("/v1/keep", post(keep))
         .route("/v1/peek", post(peek))
         .route("/v1/claim", post(claim))
         .route("/v1/resolve", post(resolve))
@@ -284,6 +285,19 @@ async fn checkpoint(State(app): AppState, caller: Caller, request: Request) -> K
     let call = decode::checkpoint(caller.authorize(body.into_message()?)?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     KeyResponse::new(response.outcome.and_then(CheckpointAnswer::from_outcome), response.epoch, &app.router)
+}
+
+/// Keeps the delivery of a webhook that has not completed its key.
+///
+/// The event then outlasts the retries of its sender. The call executes nothing, and may be sent again.
+#[utoipa::path(post, path = "/v1/keep", tag = "reservations", request_body = requests::KeepRequest,
+    responses(CallResponses<KeepAnswer>))]
+async fn keep(State(app): AppState, caller: Caller, request: Request) -> KeyResult<KeepAnswer> {
+    let received = clock::monotonic();
+    let body: requests::KeepRequest = extract::parse_call(request).await?;
+    let call = decode::keep(caller.authorize(body.into_message()?)?, received)?;
+    let v1::KeepResponse { kept, acknowledge, epoch } = app.router.call(&call, default_deadline(received)).await?;
+    KeyResponse::new(Some(KeepAnswer { kept, acknowledge }), epoch, &app.router)
 }
 
 /// Claims a key whose outcome is unknown, with its checkpoint.

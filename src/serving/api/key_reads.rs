@@ -1,4 +1,4 @@
-//! Finds the answers on a key that have a stored response, checkpoint data or a path, and has them audited. For a service that
+//! Finds the answers on a key that have a stored response, checkpoint data, a path or a delivery, and has them audited. For a service that
 //! costs one branch, and no allocation.
 
 use holdfast_client::proto::v1;
@@ -32,7 +32,14 @@ impl KeyRead {
             Some(Call::Reserve(request) | Call::Peek(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Lookup(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Claim(request)) => Self::new(caller, &request.tenant, &request.key),
-            Some(Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Resolve(_))
+            Some(
+                Call::Complete(_)
+                | Call::Release(_)
+                | Call::Extend(_)
+                | Call::Checkpoint(_)
+                | Call::Keep(_)
+                | Call::Resolve(_),
+            )
             | None => Self(None),
         }
     }
@@ -61,7 +68,7 @@ impl KeyRead {
 impl StoredData for v1::LookupResponse {
     fn read_kind(&self) -> Option<ReadKind> {
         let record = self.record.as_ref()?;
-        let has_request = !record.path.is_empty() || !record.correlation_id.is_empty();
+        let has_request = !record.path.is_empty() || !record.correlation_id.is_empty() || record.delivery.is_some();
         (record.envelope.is_some() || record.checkpoint.is_some() || has_request).then_some(ReadKind::Query)
     }
 }
@@ -108,6 +115,7 @@ impl StoredData for Answer {
             | Self::Release(_)
             | Self::Extend(_)
             | Self::Checkpoint(_)
+            | Self::Keep(_)
             | Self::Resolve(_)
             | Self::Failure(_) => None,
         }

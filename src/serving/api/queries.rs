@@ -46,8 +46,8 @@ const USUAL_HEADERS: [&str; 13] = [
 ];
 
 /// The states by which people list keys.
-pub(crate) const LISTED_STATES: [&str; 7] =
-    ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "failed", "unfinished"];
+pub(crate) const LISTED_STATES: [&str; 8] =
+    ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "failed", "unfinished", "kept"];
 
 /// Restricts a list to one of [`LISTED_STATES`]. Any other name selects all states.
 pub(crate) fn in_listed_state(request: v1::ListKeysRequest, name: &str) -> v1::ListKeysRequest {
@@ -59,7 +59,8 @@ pub(crate) fn in_listed_state(request: v1::ListKeysRequest, name: &str) -> v1::L
         "completed" => v1::KeyState::Completed,
         _ => v1::KeyState::Unspecified,
     };
-    v1::ListKeysRequest { state: state.into(), failed: name == "failed", unfinished: name == "unfinished", ..request }
+    let (failed, unfinished, kept) = (name == "failed", name == "unfinished", name == "kept");
+    v1::ListKeysRequest { state: state.into(), failed, unfinished, kept, ..request }
 }
 
 /// Serves the queries.
@@ -218,6 +219,7 @@ pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> 
         cause,
         since_unix_ms,
         until_unix_ms,
+        kept,
     } = request;
     let limit = limit.unwrap_or(limits::DEFAULT_LIST_KEYS);
     if !limits::LIST_KEYS.contains(&limit) {
@@ -231,6 +233,7 @@ pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> 
         endpoint,
         failed,
         cause: (!cause.is_empty()).then_some(cause),
+        kept,
         since: LogTime::from_unix_ms(since_unix_ms),
         until: (until_unix_ms > 0).then(|| LogTime::from_unix_ms(until_unix_ms)),
     };
@@ -299,6 +302,7 @@ fn summary_message(summary: KeySummary) -> v1::KeySummary {
         began_at_unix_ms: summary.began_at.unix_ms(),
         cause: summary.cause.unwrap_or_default(),
         revision: summary.revision,
+        kept: summary.has_delivery,
     }
 }
 

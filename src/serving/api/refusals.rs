@@ -76,6 +76,7 @@ async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Mono
         caller: None,
         is_shared: true,
         is_repeatable: true,
+        worker: String::new(),
         // The same in a resend of the Release, which then gets the same grant.
         nonce: claims.nonce.or_else(|| Nonce::parse(&caller.0).ok()),
         lease_ms: None,

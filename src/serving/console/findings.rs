@@ -46,10 +46,10 @@ impl Findings {
     }
 }
 
-/// All findings, worst first.
-pub(super) fn findings(sample: &Sample, held: &[HeldEndpoint]) -> Vec<LinkedFinding> {
+/// All findings, worst first. `of_work` are those on jobs and webhooks that wait.
+pub(super) fn findings(sample: &Sample, held: &[HeldEndpoint], of_work: &[kinds::Finding]) -> Vec<LinkedFinding> {
     let mut found = Findings::default();
-    for finding in &sample.health.findings {
+    for finding in sample.health.findings.iter().chain(of_work) {
         found.add(finding.kind, &link(page_of(finding.kind), &[]), finding.summary.clone(), finding.advice);
     }
     of_keys(&mut found, sample, held);
@@ -63,7 +63,7 @@ fn page_of(kind: &Kind) -> &'static str {
     match *kind {
         kinds::REGION_DOWN | kinds::NO_HOME_LEASE | kinds::REGIONS_BEHIND | kinds::CHANGE_PENDING => "regions",
         kinds::POLICY_OVERRIDDEN | kinds::POLICY_UNMATCHED => "policies",
-        kinds::KEYS_IN_DOUBT => "todo",
+        kinds::KEYS_IN_DOUBT | kinds::WORK_PAUSED | kinds::EVENTS_KEPT => "todo",
         kinds::TOKEN => "audit",
         _ => "nodes",
     }

@@ -10,9 +10,6 @@ use super::settings::RouteSettings;
 use super::warnings::SAFE_ORDER;
 use crate::base::files;
 
-/// Maximum size of a file with secrets, in bytes. Each secret costs one MAC of every delivery.
-const MAX_SECRETS_BYTES: u64 = 4_096;
-
 /// Where the key is: in `header`, in a `field` of a form, or in `members` of a JSON body.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -119,12 +116,7 @@ impl WebhookSettings {
 }
 
 fn signed_source(sender: WebhookSender, secret_file: &Path) -> Result<KeySource, String> {
-    let text = files::read_text(secret_file, MAX_SECRETS_BYTES).map_err(|error| error.to_string())?;
-    let secrets: Vec<&str> = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).collect();
-    // Anybody can guess a comment, so it must not count as a secret.
-    if secrets.iter().any(|line| line.starts_with('#')) {
-        return Err(format!("{}: a line begins with #: write only secrets", secret_file.display()));
-    }
+    let secrets = files::read_secrets(secret_file)?;
     KeySource::webhook(sender, &secrets).map_err(|why| format!("{}: {why}", secret_file.display()))
 }
 

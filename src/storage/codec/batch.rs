@@ -193,7 +193,7 @@ impl LogOperation {
     #[must_use]
     pub(crate) fn weight(&self) -> usize {
         match self {
-            Self::Key(operation) => operation.envelope.len() + checkpoint_bytes(&operation.command.kind) + 256,
+            Self::Key(operation) => operation.envelope.len() + payload_bytes(&operation.command.kind) + 256,
             Self::Sweep { .. }
             | Self::Tick
             | Self::FollowElapsedTime
@@ -215,9 +215,10 @@ impl LogOperation {
     }
 }
 
-fn checkpoint_bytes(kind: &CommandKind) -> usize {
+fn payload_bytes(kind: &CommandKind) -> usize {
     match kind {
         CommandKind::Checkpoint { checkpoint, .. } => checkpoint.data.len(),
+        CommandKind::Keep(keep) => keep.delivery.data.len(),
         CommandKind::Reserve(_)
         | CommandKind::Complete(_)
         | CommandKind::Release { .. }

@@ -17,6 +17,7 @@
 //! | `pNNNN` | `41` tenant `00` key | empty: the key is unfinished |
 //! | `pNNNN` | `42` tenant `00` key | [`pb::KeyVotes`](super::pb::KeyVotes) |
 //! | `pNNNN` | `43` tenant `00` key | empty: the key's answer is a stored failure |
+//! | `pNNNN` | `44` tenant `00` key | empty: the key has the delivery of a webhook |
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
 //! | `pNNNN` | `60` tenant `00` endpoint | [`pb::Usage`](super::pb::Usage) |
 //! | `pNNNN` | `70` sequence (8 bytes) | [`pb::AuditEntry`](super::pb::AuditEntry) |
@@ -32,7 +33,7 @@
 //! | `p0000` or `g0000` | `86` | [`pb::ActiveVersion`](super::pb::ActiveVersion): absent until it is raised |
 //! | `p0000` or `g0000` | `87` | [`pb::RegistrationSwitches`](super::pb::RegistrationSwitches): absent until the first |
 //! | `pNNNN` | `b0` home `00` epoch (8 bytes) position (8 bytes) | the chain hash before (32 bytes), [`pb::Mutation`](super::pb::Mutation) |
-//! | global | `00`, `20…`, `30…`, `40…`, `41…`, `43…`, `50…` | as in `pNNNN`, of merged records |
+//! | global | `00`, `20…`, `30…`, `40…`, `41…`, `43…`, `44…`, `50…` | as in `pNNNN`, of merged records |
 //! | global | `01` | [`pb::GlobalGroup`](super::pb::GlobalGroup) |
 //! | global | `11` tenant `00` key | [`pb::MergedRecord`](super::pb::MergedRecord) |
 //! | global | `90` home | [`pb::GlobalHome`](super::pb::GlobalHome) |
@@ -90,6 +91,7 @@ const IN_PROGRESS: u8 = 0x40;
 const UNFINISHED: u8 = 0x41;
 const VOTES: u8 = 0x42;
 const FAILED: u8 = 0x43;
+const KEPT: u8 = 0x44;
 const HORIZON: u8 = 0x50;
 const USAGE: u8 = 0x60;
 const AUDIT: u8 = 0x70;
@@ -177,6 +179,8 @@ pub enum RecordRow<'a> {
     Unfinished,
     /// The mark of a key whose answer is a stored failure.
     Failed,
+    /// The mark of a key that has the delivery of a webhook.
+    Kept,
     /// The votes on the key, which may have no record.
     Votes,
     /// An envelope.
@@ -193,6 +197,7 @@ impl RecordRow<'_> {
             Self::InProgress => bytes.push(IN_PROGRESS),
             Self::Unfinished => bytes.push(UNFINISHED),
             Self::Failed => bytes.push(FAILED),
+            Self::Kept => bytes.push(KEPT),
             Self::Votes => bytes.push(VOTES),
             Self::Envelope(_) => bytes.push(ENVELOPE),
             Self::Expiry(at) => {
@@ -230,6 +235,11 @@ pub fn record(key: &RecordKey) -> Vec<u8> {
 #[must_use]
 pub fn in_progress(key: &RecordKey) -> Vec<u8> {
     RecordRow::InProgress.of(key)
+}
+
+/// Key of the mark of a key with a delivery. The ciphertext of that delivery is bound to these bytes.
+pub(crate) fn kept(key: &RecordKey) -> Vec<u8> {
+    RecordRow::Kept.of(key)
 }
 
 /// Key of an envelope. Ciphertext is bound to these bytes, wherever it is stored.
@@ -358,6 +368,8 @@ pub(crate) enum KeyedRows {
     Unfinished,
     /// Marks of keys whose answer is a stored failure.
     Failed,
+    /// Marks of keys that have the delivery of a webhook.
+    Kept,
     /// Votes.
     Votes,
 }
@@ -370,6 +382,7 @@ impl KeyedRows {
             Self::InProgress => IN_PROGRESS,
             Self::Unfinished => UNFINISHED,
             Self::Failed => FAILED,
+            Self::Kept => KEPT,
             Self::Votes => VOTES,
         }
     }

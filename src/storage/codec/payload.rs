@@ -1,4 +1,4 @@
-//! Payloads, which are envelopes, the data of checkpoints and the requests of stories, in their protected form: encrypted or erased. Also the
+//! Payloads, which are envelopes, the data of checkpoints, the requests of stories and kept deliveries, in their protected form: encrypted or erased. Also the
 //! operation that replaces stored ones.
 
 use bytes::Bytes;
@@ -21,6 +21,8 @@ pub enum Slot {
     Checkpoint,
     /// The request of the story.
     Request,
+    /// The kept delivery.
+    Delivery,
 }
 
 /// Replaces payloads of a key. No decision depends on them, so this is no change of the key, and is in no stream.
@@ -107,9 +109,10 @@ pub(crate) fn rewrites_to(rewrites: &[KeyRewrite]) -> pb::Rewrites {
     let replacement_to = |one: &Replacement| pb::Replacement {
         envelope_digest: match &one.slot {
             Slot::Envelope(digest) => digest_to(digest),
-            Slot::Checkpoint | Slot::Request => Bytes::new(),
+            Slot::Checkpoint | Slot::Request | Slot::Delivery => Bytes::new(),
         },
         request: one.slot == Slot::Request,
+        delivery: one.slot == Slot::Delivery,
         replaces: digest_to(&one.replaces),
         protected: one.protected.clone(),
     };
@@ -125,6 +128,7 @@ pub(crate) fn rewrites_from(rewrites: pb::Rewrites) -> Result<Vec<KeyRewrite>, C
     let replacement_from = |one: pb::Replacement| {
         let slot = match one.envelope_digest.is_empty() {
             true if one.request => Slot::Request,
+            true if one.delivery => Slot::Delivery,
             true => Slot::Checkpoint,
             false => Slot::Envelope(digest_from(&one.envelope_digest, WHAT)?),
         };

@@ -14,6 +14,7 @@ use crate::rules::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer, StoredHome,
 };
 use crate::rules::reservation::saga_stage::SagaStage;
+use crate::storage::codec::delivery::delivery_from;
 use crate::storage::codec::story::{retractions_from, story_from};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
@@ -49,6 +50,7 @@ pub fn decode(bytes: &[u8]) -> Result<Record, CodecError> {
         envelope_bytes: message.envelope_bytes,
         answered_elsewhere: message.answered_elsewhere,
         story: story_from(message.story, WHAT)?,
+        delivery: delivery_from(message.delivery, WHAT)?,
         retracted: retractions_from(message.retracted, WHAT)?,
         home: match message.home.as_str() {
             "" => None,
@@ -310,6 +312,7 @@ fn kind_to(kind: EventKind) -> pb::EventKind {
         EventKind::Resolved => pb::EventKind::Resolved,
         EventKind::Adopted => pb::EventKind::Adopted,
         EventKind::Presumed => pb::EventKind::Presumed,
+        EventKind::Kept => pb::EventKind::Kept,
     }
 }
 
@@ -327,6 +330,7 @@ fn event_from(event: pb::Event) -> Result<HistoryEvent, CodecError> {
         Ok(pb::EventKind::Resolved) => EventKind::Resolved,
         Ok(pb::EventKind::Adopted) => EventKind::Adopted,
         Ok(pb::EventKind::Presumed) => EventKind::Presumed,
+        Ok(pb::EventKind::Kept) => EventKind::Kept,
         Ok(pb::EventKind::Unspecified) | Err(_) => return Err(CodecError::Field { what: WHAT, field: "event" }),
     };
     Ok(HistoryEvent {

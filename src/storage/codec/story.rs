@@ -1,9 +1,12 @@
 //! Encodes and decodes the story of a key, and its retracted completions.
 
+use std::num::NonZeroU32;
+
 use bytes::Bytes;
 
 use crate::base::time::LogTime;
 use crate::rules::reservation::correct::Retraction;
+use crate::rules::reservation::pause::Worker;
 use crate::rules::reservation::story::{Ending, RequestDetails, Story};
 use crate::storage::codec::record::{digest_from, digest_to, token_from, token_to};
 use crate::storage::codec::{CodecError, pb, wire};
@@ -13,6 +16,7 @@ pub(super) fn story_to(story: &Story) -> pb::Story {
         began_at_unix_ms: story.began_at.unix_ms(),
         cause: story.cause.to_string(),
         request: Some(request_to(&story.request)),
+        worker: worker_to(story.worker),
         ending: match &story.ending {
             Ending::Open => None,
             Ending::Failure(envelope) => Some(pb::story::Ending::Failure(digest_to(envelope))),
@@ -27,6 +31,7 @@ pub(super) fn story_from(story: Option<pb::Story>, what: &'static str) -> Result
         began_at: LogTime::from_unix_ms(story.began_at_unix_ms),
         cause: story.cause.into(),
         request: story.request.map(request_from).unwrap_or_default(),
+        worker: worker_from(story.worker),
         ending: match story.ending {
             None => Ending::Open,
             Some(pb::story::Ending::Failure(envelope)) => Ending::Failure(digest_from(&envelope, what)?),
@@ -46,7 +51,16 @@ pub(super) fn write_story(to: &mut Vec<u8>, field: u8, story: &Story) {
             Ending::Failure(envelope) => wire::bytes(to, 4, &envelope.0),
             Ending::Verdict(envelope) => wire::bytes(to, 5, &envelope.0),
         }
+        wire::number(to, 6, worker_to(story.worker).into());
     });
+}
+
+pub(super) fn worker_to(worker: Option<Worker>) -> u32 {
+    worker.map_or(0, |worker| worker.0.get())
+}
+
+pub(super) fn worker_from(number: u32) -> Option<Worker> {
+    NonZeroU32::new(number).map(Worker)
 }
 
 pub(super) fn write_request(to: &mut Vec<u8>, field: u8, request: &RequestDetails) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::cipher::derive;
 use super::data_keys::DataKeys;
@@ -13,12 +14,13 @@ use crate::base::ids::{Digest, RecordKey};
 use crate::base::time::LogTime;
 use crate::rules::cluster_config::protection::{KeySelection, Protection, Stage};
 use crate::rules::policy::response_filter::WITHHELD;
+use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::record::Checkpoint;
 use crate::rules::reservation::story::{RequestDetails, Story};
 use crate::storage::codec::payload::{self, Replacement, Slot};
 use crate::storage::codec::record::{decode_envelope, encode_envelope};
 use crate::storage::codec::token::ClusterKey;
-use crate::storage::codec::{keys, pb};
+use crate::storage::codec::{CodecError, keys, pb};
 
 /// The headers of a response that is gone. Clients refuse the retry on the first one, and released ones know no better
 /// reason.
@@ -58,6 +60,12 @@ impl StoredPayload {
     /// The request of a story.
     pub(crate) fn request(stored: &RequestDetails) -> Self {
         Self { slot: Slot::Request, bytes: Bytes::copy_from_slice(&stored.data), is_protected: stored.is_protected }
+    }
+
+    /// The delivery in a record.
+    pub(crate) fn delivery(stored: &KeptDelivery) -> Self {
+        let bytes = Bytes::from_owner(Arc::clone(&stored.data));
+        Self { slot: Slot::Delivery, bytes, is_protected: stored.is_protected }
     }
 }
 
@@ -132,6 +140,32 @@ impl Vault {
         let (_, plain) = self.read(key, &StoredPayload::request(&story.request))?;
         let plain = plain.filter(|_| !self.is_erased(key, story.began_at)).unwrap_or_default();
         Ok(RequestDetails { data: plain.as_ref().into(), is_protected: false })
+    }
+
+    /// A delivery as it is proposed at the log time `now`.
+    pub(crate) fn store_delivery(
+        &self,
+        key: &RecordKey,
+        plain: &pb::Delivery,
+        now: LogTime,
+    ) -> Result<KeptDelivery, VaultError> {
+        let encoded = plain.encode_to_vec();
+        let encrypted = self.encrypt(key, Slot::Delivery, 0, &encoded)?;
+        Ok(KeptDelivery {
+            data: encrypted.as_deref().unwrap_or(&encoded).into(),
+            is_protected: encrypted.is_some(),
+            stored_at: now,
+            since: now,
+            body: Digest::of(&plain.body),
+            is_acknowledged: false,
+        })
+    }
+
+    /// The plain form of a kept delivery. Empty if it is erased.
+    pub(crate) fn read_delivery(&self, key: &RecordKey, stored: &KeptDelivery) -> Result<pb::Delivery, VaultError> {
+        let (_, plain) = self.read(key, &StoredPayload::delivery(stored))?;
+        let plain = plain.filter(|_| !self.is_erased(key, stored.stored_at)).unwrap_or_default();
+        Ok(pb::Delivery::decode(plain).map_err(|source| CodecError::Message { what: "a delivery", source })?)
     }
 
     /// The response of a stored envelope. One that is erased, or whose key is destroyed, has only its status and headers
@@ -221,7 +255,7 @@ impl Vault {
             (false, Slot::Envelope(digest)) => {
                 return Ok((decode_envelope(bytes.clone(), &digest)?.status, Some(bytes)));
             }
-            (false, Slot::Checkpoint | Slot::Request) => return Ok((0, Some(bytes))),
+            (false, Slot::Checkpoint | Slot::Request | Slot::Delivery) => return Ok((0, Some(bytes))),
         };
         // The keys are in another group, which this node may apply later: unknown is not destroyed.
         if data_key_id > self.protection.keyring.as_ref().map_or(0, |keyring| keyring.last_key_id) {
@@ -238,5 +272,6 @@ fn context(key: &RecordKey, slot: Slot) -> Vec<u8> {
         Slot::Envelope(digest) => keys::envelope(key, &digest),
         Slot::Checkpoint => keys::record(key),
         Slot::Request => keys::in_progress(key),
+        Slot::Delivery => keys::kept(key),
     }
 }

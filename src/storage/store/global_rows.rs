@@ -15,6 +15,7 @@ use crate::rules::multi_region::conflicts::{LedgerEntry, Task, TaskId};
 use crate::rules::multi_region::merge::MergedRecord;
 use crate::rules::multi_region::state::{GroupRow, Home, HomeConsistency, MergedStream, StreamId};
 use crate::rules::multi_region::storage::{RowReader, RowWrite};
+use crate::rules::reservation::held::Waiting;
 use crate::storage::codec::keys::{self, RecordRow, global};
 use crate::storage::codec::multi_region as codec;
 
@@ -215,7 +216,8 @@ impl GroupBatch {
         self.index(key, RecordRow::InProgress, before.is_some_and(is_in_progress), after.is_some_and(is_in_progress));
         let has_failed = |record: &MergedRecord| record.story.as_ref().is_some_and(|story| story.is_failure());
         self.index(key, RecordRow::Failed, before.is_some_and(has_failed), after.is_some_and(has_failed));
-        self.count_held(key, before.and_then(merged_held_since), after.and_then(merged_held_since));
+        self.count(key, Waiting::ForVerdict, before.and_then(merged_held_since), after.and_then(merged_held_since));
+        self.index_kept(key, before.and_then(merged_kept_since), after.and_then(merged_kept_since));
         self.needs_scrub = true;
         let expiry_before = before.and_then(expires_at);
         match after {
@@ -231,4 +233,8 @@ impl GroupBatch {
 
 pub(super) fn merged_held_since(record: &MergedRecord) -> HeldSince<'_> {
     record.endpoint().zip(record.held_since())
+}
+
+pub(super) fn merged_kept_since(record: &MergedRecord) -> HeldSince<'_> {
+    record.endpoint().zip(record.delivery.as_ref().map(|delivery| delivery.since))
 }

@@ -15,7 +15,7 @@ use crate::base::time::LogTime;
 use crate::rules::cluster_config::audit::AuditEntry;
 use crate::rules::cluster_config::usage::{PartitionUsage, RecordSize, Usage};
 use crate::rules::reservation::Record;
-use crate::rules::reservation::held::HeldChange;
+use crate::rules::reservation::held::{HeldChange, Waiting};
 use crate::rules::reservation::record::RecordState;
 use crate::storage::codec::keys::{self, RecordRow};
 use crate::storage::codec::{self, pb};
@@ -123,7 +123,8 @@ impl GroupBatch {
     /// Writes a record and updates its indexes. `before` is the record that it replaces. Returns its size.
     pub fn put_record(&mut self, key: &RecordKey, before: Option<&Record>, after: &Record) -> RecordSize {
         let has_request = |record: &Record| record.story.as_ref().is_some_and(|story| !story.request.data.is_empty());
-        self.needs_scrub |= before.is_some_and(|record| record.checkpoint.is_some() || has_request(record));
+        self.needs_scrub |= before
+            .is_some_and(|record| record.checkpoint.is_some() || record.delivery.is_some() || has_request(record));
         let bytes = self.records.append(|bytes| codec::record::encode_to(after, bytes));
         let encoded = bytes.len();
         let answer = after.answer.map(|answer| answer.envelope);
@@ -139,7 +140,8 @@ impl GroupBatch {
         }
         self.index_unfinished(key, before.is_some_and(Record::is_unfinished), after.is_unfinished());
         self.index(key, RecordRow::Failed, before.is_some_and(Record::has_failed), after.has_failed());
-        self.count_held(key, before.and_then(held_since), held_since(after));
+        self.count(key, Waiting::ForVerdict, before.and_then(held_since), held_since(after));
+        self.index_kept(key, before.and_then(kept_since), kept_since(after));
         size(key, after, encoded)
     }
 
@@ -156,9 +158,15 @@ impl GroupBatch {
         }
     }
 
-    pub(super) fn count_held(&mut self, key: &RecordKey, before: HeldSince<'_>, after: HeldSince<'_>) {
+    pub(super) fn index_kept(&mut self, key: &RecordKey, before: HeldSince<'_>, after: HeldSince<'_>) {
+        self.index(key, RecordRow::Kept, before.is_some(), after.is_some());
+        self.count(key, Waiting::ToRun, before, after);
+    }
+
+    pub(super) fn count(&mut self, key: &RecordKey, waiting: Waiting, before: HeldSince<'_>, after: HeldSince<'_>) {
         for ((endpoint, began_at), is_added) in before.zip(Some(false)).into_iter().chain(after.zip(Some(true))) {
-            self.held.push(HeldChange { tenant: key.tenant.clone(), endpoint: endpoint.clone(), began_at, is_added });
+            let (tenant, endpoint) = (key.tenant.clone(), endpoint.clone());
+            self.held.push(HeldChange { waiting, tenant, endpoint, began_at, is_added });
         }
     }
 
@@ -184,7 +192,8 @@ impl GroupBatch {
         self.records.remove(key, record.expires_at(), record.envelopes());
         self.index_unfinished(key, record.is_unfinished(), false);
         self.index(key, RecordRow::Failed, record.has_failed(), false);
-        self.count_held(key, held_since(record), None);
+        self.count(key, Waiting::ForVerdict, held_since(record), None);
+        self.index_kept(key, kept_since(record), None);
         if record.active_grant().is_some() {
             self.delete_part(key, RecordRow::InProgress);
         }
@@ -420,17 +429,23 @@ impl GroupStore {
     }
 }
 
-/// The endpoint of a held key, and when its request began. `None` for any other key.
+/// The endpoint of a counted key, and when its request began. `None` for any other key.
 pub(super) type HeldSince<'a> = Option<(&'a EndpointName, LogTime)>;
 
 pub(super) fn held_since(record: &Record) -> HeldSince<'_> {
     (record.state() == RecordState::OutcomeUnknown).then(|| (&record.endpoint, record.began_at().unwrap_or_default()))
 }
 
+pub(super) fn kept_since(record: &Record) -> HeldSince<'_> {
+    record.delivery.as_ref().map(|delivery| (&record.endpoint, delivery.since))
+}
+
 /// Whether the row only points to a record, and has no value.
 const fn is_index(part: RecordRow<'_>) -> bool {
     match part {
-        RecordRow::InProgress | RecordRow::Unfinished | RecordRow::Failed | RecordRow::Expiry(_) => true,
+        RecordRow::InProgress | RecordRow::Unfinished | RecordRow::Failed | RecordRow::Kept | RecordRow::Expiry(_) => {
+            true
+        }
         RecordRow::Record | RecordRow::Envelope(_) | RecordRow::Votes => false,
     }
 }

@@ -1,17 +1,17 @@
 //! Reads a tenant's records and indexes in the order of its keys, builds the index of unfinished keys, and counts
-//! the held ones.
+//! the held ones and those with a delivery.
 
 use bytes::Bytes;
 
-use super::global_rows::merged_held_since;
-use super::group::{held_since, require_parsed};
+use super::global_rows::{merged_held_since, merged_kept_since};
+use super::group::{held_since, kept_since, require_parsed};
 use super::{GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, RecordKey, TenantId};
 use crate::base::limits;
 use crate::rules::cluster_config::protection::KeySelection;
 use crate::rules::multi_region::storage::RowReader as _;
 use crate::rules::reservation::Record;
-use crate::rules::reservation::held::HeldKeys;
+use crate::rules::reservation::held::{HeldKeys, Waiting};
 use crate::storage::codec;
 use crate::storage::codec::keys::{self, KeyedRows};
 
@@ -106,27 +106,31 @@ impl GroupStore {
         Ok(found)
     }
 
-    /// Counts the held keys, from the index of unfinished ones. The group must not be written meanwhile.
+    /// Counts the held keys and those with a delivery, from their indexes. The group must not be written meanwhile.
     pub(crate) fn count_held(&self) -> Result<HeldKeys, StoreError> {
-        let (mut held, mut after) = (HeldKeys::default(), None);
-        loop {
-            let (mut page, mut counted) = (
-                self.indexed_keys(KeyedRows::Unfinished, after.as_ref(), limits::SCAN_PAGE_ROWS)?,
-                GroupBatch::default(),
-            );
-            for key in &page {
-                if self.id().is_global() {
-                    counted.count_held(key, None, self.global().record(key)?.as_ref().and_then(merged_held_since));
-                } else {
-                    counted.count_held(key, None, self.record(key)?.as_ref().and_then(held_since));
-                }
-            }
-            counted.take_held().into_iter().for_each(|change| held.apply(change));
-            after = page.pop();
-            if after.is_none() {
-                return Ok(held);
+        let mut held = HeldKeys::default();
+        for (index, waiting) in [(KeyedRows::Unfinished, Waiting::ForVerdict), (KeyedRows::Kept, Waiting::ToRun)] {
+            let mut page = self.indexed_keys(index, None, limits::SCAN_PAGE_ROWS)?;
+            while let Some(last) = page.last() {
+                let mut counted = GroupBatch::default();
+                page.iter().try_for_each(|key| self.count_key(key, waiting, &mut counted))?;
+                counted.take_held().into_iter().for_each(|change| held.apply(change));
+                page = self.indexed_keys(index, Some(last), limits::SCAN_PAGE_ROWS)?;
             }
         }
+        Ok(held)
+    }
+
+    fn count_key(&self, key: &RecordKey, waiting: Waiting, counted: &mut GroupBatch) -> Result<(), StoreError> {
+        let is_held = waiting == Waiting::ForVerdict;
+        if self.id().is_global() {
+            let since = if is_held { merged_held_since } else { merged_kept_since };
+            counted.count(key, waiting, None, self.global().record(key)?.as_ref().and_then(since));
+        } else {
+            let since = if is_held { held_since } else { kept_since };
+            counted.count(key, waiting, None, self.record(key)?.as_ref().and_then(since));
+        }
+        Ok(())
     }
 
     /// Adds the changes to `batch` that replace the index of unfinished keys with one that is built from all records.

@@ -293,6 +293,7 @@ impl History {
             is_registered: false,
             retracted: Vec::new(),
             story: None,
+            delivery: None,
         };
         self.push(stream, StreamChange::Key(Box::new(change)));
     }

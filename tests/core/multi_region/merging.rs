@@ -10,6 +10,7 @@ use holdfast::rules::multi_region::attempt::{
 };
 use holdfast::rules::multi_region::merge::{Losers, Winner};
 use holdfast::rules::multi_region::{DecisionLimits, MergedRecord};
+use holdfast::rules::reservation::delivery::KeptDelivery;
 use holdfast::rules::reservation::record::Checkpoint;
 use proptest::prelude::{Just, Strategy, any, prop_oneof};
 use proptest::sample::{Index, select};
@@ -106,6 +107,33 @@ fn evidence_in_any_order_and_repetition_is_the_same_record() {
         // Not compared: grants without room, which are recorded in the order of their arrival.
         proptest::prop_assert_eq!((&one.attempts, &one.checkpoint_update), (&other.attempts, &other.checkpoint_update));
         proptest::prop_assert_eq!((one.winner(), one.losers()), (other.winner(), other.losers()));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_delivery_is_kept_in_any_order_until_the_key_has_an_answer() {
+    let delivery = (select(vec!["a", "b"]), 0..3_u64, any::<bool>()).prop_map(|(body, at, is_acknowledged)| {
+        let (data, stored_at, since) = (body.as_bytes().into(), LogTime::from_unix_ms(at), LogTime::default());
+        KeptDelivery { data, is_protected: false, stored_at, since, body: Digest::of(body.as_bytes()), is_acknowledged }
+    });
+    let changes = proptest::collection::vec((evidence(), proptest::option::of(delivery)), 1..6);
+    hold(5_000, (changes, proptest::collection::vec(any::<Index>(), 8)), |(changes, order)| {
+        let merge = |changes: &[(ReplicatedAttempt, Option<KeptDelivery>)]| {
+            let mut record = MergedRecord::new(region("eu").home());
+            for (attempt, delivery) in changes {
+                assert!(record.merge_attempt(attempt.clone(), &DecisionLimits::STANDARD).is_empty());
+                record.merge_delivery(delivery.as_ref());
+            }
+            record
+        };
+        let (record, sent) = (merge(&changes), || changes.iter().filter_map(|(_, delivery)| delivery.as_ref()));
+        proptest::prop_assert_eq!(&record.delivery, &merge(&shuffled(&changes, &order)).delivery);
+        proptest::prop_assert_eq!(record.delivery.is_some(), record.answer().is_none() && sent().count() > 0);
+        if let Some(kept) = &record.delivery {
+            proptest::prop_assert_eq!(kept.is_acknowledged, sent().any(|one| one.is_acknowledged));
+            proptest::prop_assert_eq!(record.expires_at(None), None);
+        }
         Ok(())
     });
 }

@@ -54,6 +54,7 @@ fn written(evidence: &[(usize, usize, ReplicatedAttempt)]) -> Written {
                 is_registered: false,
                 retracted: Vec::new(),
                 story: None,
+                delivery: None,
             }))
         });
         let seal = (id.epoch != LOCAL_EPOCH).then_some(StreamChange::Seal);

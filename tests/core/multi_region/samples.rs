@@ -87,6 +87,7 @@ pub(crate) fn changes() -> Vec<StreamChange> {
             is_registered: false,
             retracted: Vec::new(),
             story: None,
+            delivery: None,
         }))
     };
     vec![changed(attempts(), Some(placed())), changed(Vec::new(), Some(gone)), StreamChange::Seal]
@@ -173,6 +174,8 @@ pub(crate) fn batch() -> Batch {
             answered,
             retracted: Vec::new(),
             story: None,
+            delivery: None,
+            drops_delivery: false,
         };
         LogOperation::Import(Box::new(ImportOperation {
             key: key(),
@@ -286,6 +289,7 @@ pub(crate) fn records() -> [MergedRecord; 2] {
             is_registered: false,
             retracted: BTreeSet::new(),
             story: None,
+            delivery: None,
         },
         only,
     ]

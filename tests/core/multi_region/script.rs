@@ -327,6 +327,7 @@ impl Run {
             is_registered: false,
             retracted: Vec::new(),
             story: None,
+            delivery: None,
         }))
     }
 }

@@ -28,6 +28,7 @@ impl FactLog {
             CommandKind::Reserve(_) => stale,
             CommandKind::Presume(_) => unreachable!("a random history has one region"),
             CommandKind::Correct(_) => unreachable!("corrections have a model of their own"),
+            CommandKind::Keep(_) => unreachable!("a random history has no webhook"),
             CommandKind::Complete(complete) => self.complete(complete, context),
             CommandKind::Release { token } => {
                 if runs(*token) || self.ran_out_last(*token) || self.is_released(*token) {

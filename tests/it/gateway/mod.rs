@@ -20,6 +20,7 @@
 //! * `forwarding`: forwarding of requests and responses
 //! * `path_policies`: policies that name a path, on endpoints with another name
 //! * `process`: starts gateways
+//! * `redelivery`: webhooks that the store keeps, and `ctl key redeliver`
 //! * `regions`: failure of the store's region
 //! * `released_data`: data that released versions wrote
 //! * `fingerprints`: which requests are the same, for the gateway and the tower layer
@@ -53,6 +54,7 @@ mod losses;
 mod malformed_responses;
 mod path_policies;
 mod process;
+mod redelivery;
 mod regions;
 mod released_data;
 mod secured_store;

@@ -21,7 +21,7 @@ fn failure() -> api::Envelope {
     api::Envelope { status: 500, ..api::Envelope::default() }
 }
 
-async fn listed(regions: &Regions, node: u64, filter: api::ListKeysRequest) -> anyhow::Result<Vec<String>> {
+pub(super) async fn listed(regions: &Regions, node: u64, filter: api::ListKeysRequest) -> anyhow::Result<Vec<String>> {
     let mut queries = QueriesClient::new(client::channel(regions.world.api(node)?)?);
     let page = queries.list_keys(api::ListKeysRequest { tenant: TENANT.to_owned(), ..filter }).await?.into_inner();
     Ok(page.keys.into_iter().map(|summary| summary.key).filter(|key| !key.starts_with("hf1.")).collect())

@@ -34,11 +34,11 @@ const INTERVAL: Duration = Duration::from_secs(15);
 /// Long enough for a change to reach all regions.
 const REPLICATED: Duration = Duration::from_secs(2);
 
-fn scrubbing(regions: &[&'static str], encrypts: bool) -> Setting {
+pub(super) fn scrubbing(regions: &[&'static str], encrypts: bool) -> Setting {
     Setting { encrypts, scrub_interval: INTERVAL, tenants: AllowedTenants::Registered, ..Setting::new(1, regions) }
 }
 
-async fn erase(world: &World, keys: Keys) -> anyhow::Result<()> {
+pub(super) async fn erase(world: &World, keys: Keys) -> anyhow::Result<()> {
     let request = api::EraseRequest { signature: signature(), tenant: TENANT.to_owned(), keys: Some(keys) };
     DataProtectionClient::new(client::channel(world.api(1)?)?).erase(request).await?;
     Ok(())

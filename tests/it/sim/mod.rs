@@ -11,6 +11,7 @@
 //! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
 //! | `absences` | a node or region returns, within the kept log and beyond it |
 //! | `addresses`, `strangers`, `verdicts`, `corrections` | nodes at new addresses; mistaken restores and other clusters; wrong verdicts, and their correction |
+//! | `deliveries`, `pauses` | webhooks that are kept across regions; jobs that keep failing |
 //! | `health` | the judgement of each node, compared with what new keys get there |
 //! | `slow_disks` | disks whose syncs are slow or hang |
 //! | `replacement` | an operator replaces a lost region, beside random cuts |
@@ -22,6 +23,7 @@ mod addresses;
 mod bursts;
 mod checker;
 mod corrections;
+mod deliveries;
 mod disk;
 mod doubt;
 mod environment;
@@ -45,6 +47,7 @@ mod operations;
 mod operator;
 mod orders;
 mod outdated_data;
+mod pauses;
 mod peak_day;
 mod queries;
 mod quotas;

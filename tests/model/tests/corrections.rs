@@ -139,6 +139,7 @@ impl World {
             doubt: Doubt::Settled,
             expected_token: record.as_ref().and_then(Record::last_token),
             request: Some(RequestDetails::default()),
+            worker: None,
         };
         let are_all_undone = self.grants.iter().all(|token| self.verdicts.get(token) == Some(&None));
         if let KeyReply::Granted(grant) = self.commit(CommandKind::Reserve(Box::new(reserve)))? {

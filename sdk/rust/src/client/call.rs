@@ -377,6 +377,7 @@ impl Inner {
             Answer::Checkpoint(answer) => &answer.epoch,
             Answer::Lookup(answer) => &answer.epoch,
             Answer::Peek(answer) => &answer.epoch,
+            Answer::Keep(answer) => &answer.epoch,
             Answer::Claim(answer) => &answer.epoch,
             Answer::Resolve(answer) => &answer.epoch,
             Answer::Failure(_) => &None::<v1::Epoch>,

@@ -118,7 +118,9 @@ enum Kind {
 impl Kind {
     fn of(call: &Call, is_new_request: bool) -> Self {
         match call {
-            Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) => Self::OfGrant,
+            Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Keep(_) => {
+                Self::OfGrant
+            }
             // The places of new calls may all be taken by Reserves that hang.
             Call::Peek(_) if !is_new_request => Self::OfGrant,
             Call::Reserve(reserve) if reserve.wait_ms.is_some() => Self::WaitsForAttempt,
@@ -436,6 +438,7 @@ fn approximate_bytes(call: &v1::SessionCall) -> usize {
                 Some(v1::fingerprint::Kind::Digest(_)) | None => 0,
             }
         }
+        Some(Call::Keep(keep)) => keep.delivery.as_ref().map_or(0, prost::Message::encoded_len),
         Some(Call::Checkpoint(checkpoint)) => checkpoint.checkpoint.as_ref().map_or(0, |data| data.data.len()),
         Some(Call::Release(_) | Call::Extend(_) | Call::Lookup(_) | Call::Claim(_)) | None => 0,
     };

@@ -173,6 +173,17 @@ impl Reserve {
         self
     }
 
+    /// States that the work is a message of a queue, which delivers it again after a refusal. If the attempts of this
+    /// client or of the endpoint keep ending as held, the store then pauses them with [`Outcome::Limited`].
+    pub fn queued(self) -> Self {
+        self.kind(v1::WorkKind::Job)
+    }
+
+    pub(crate) fn kind(mut self, kind: v1::WorkKind) -> Self {
+        self.request.kind = kind.into();
+        self
+    }
+
     /// Names the sender of the request. Unless the key is shared, it then belongs to that caller.
     #[cfg(feature = "tower")]
     pub(crate) fn caller(mut self, digest: [u8; 16], is_shared: bool) -> Self {

@@ -119,6 +119,12 @@ impl KeySource {
         if let Source::Webhook(webhook) = &self.0 { Some(webhook) } else { None }
     }
 
+    /// The header with the id of a delivery that the application verifies.
+    #[cfg(feature = "tower")]
+    pub(crate) const fn id_header(&self) -> Option<&HeaderName> {
+        if let Source::UnverifiedHeader { header, .. } = &self.0 { Some(header) } else { None }
+    }
+
     /// The header that has the key. `None` if the body has to be read.
     #[cfg(feature = "tower")]
     pub(crate) fn header_name(&self, profile: Profile) -> Option<HeaderName> {

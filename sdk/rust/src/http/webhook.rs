@@ -3,7 +3,7 @@
 use std::fmt;
 
 use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD_NO_PAD;
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::HeaderMap;
 use sha2::Sha256;
@@ -55,6 +55,50 @@ impl WebhookSender {
             Self::GitHub => "github",
             Self::Standard => "standard",
         }
+    }
+
+    /// The sender whose signature a delivery has, if it is one of these.
+    #[must_use]
+    pub fn of_delivery(headers: &HeaderMap) -> Option<Self> {
+        [Self::Stripe, Self::GitHub, Self::Standard]
+            .into_iter()
+            .find(|sender| !sender.signed(headers).signatures.is_empty())
+    }
+
+    /// Signs an old delivery again, as its sender would at `now_unix_ms`. It gets a signature by each secret, or by the
+    /// first if the sender has room for only one.
+    ///
+    /// # Errors
+    /// If a secret is not valid, or the old signature is by none of them: a forgery must not get a real signature.
+    pub fn sign_again<S: AsRef<str>>(
+        self,
+        secrets: &[S],
+        (headers, body): (&mut HeaderMap, &[u8]),
+        now_unix_ms: u64,
+    ) -> Result<(), &'static str> {
+        let webhook = Webhook::new(self, secrets)?;
+        webhook.check_signature(headers, body)?;
+        let (now, [id, time, signature]) = ((now_unix_ms / 1_000).to_string(), standard_names(headers));
+        let sign = |prefix: String| Vec::from_iter(webhook.macs(&prefix, body).map(|mac| mac.finalize().into_bytes()));
+        let lines = match self {
+            Self::Stripe => {
+                let items = sign(format!("{now}.")).into_iter().map(|mac| format!(",v1={}", hex::encode(mac)));
+                vec![("stripe-signature", format!("t={now}{}", String::from_iter(items)))]
+            }
+            Self::GitHub => {
+                let first = sign(String::new()).into_iter().take(1);
+                first.map(|mac| ("x-hub-signature-256", format!("sha256={}", hex::encode(mac)))).collect()
+            }
+            Self::Standard => {
+                let macs = sign(format!("{}.{now}.", text(headers, id)));
+                let items = Vec::from_iter(macs.iter().map(|mac| format!("v1,{}", BASE64_STANDARD.encode(mac))));
+                vec![(signature, items.join(" ")), (time, now)]
+            }
+        };
+        for (name, value) in lines {
+            headers.insert(name, value.try_into().map_err(|_| "a signature is no valid header")?);
+        }
+        Ok(())
     }
 
     /// The id of a delivery, empty if it is missing. `None` if the sender puts it into the body.
@@ -116,19 +160,27 @@ impl Webhook {
                 return Err(format!("the body is too long to be verified: send at most {} bytes", first.len()));
             }
         };
-        let Signed { prefix, unix_s, signatures } = self.sender.signed(headers);
-        let macs = self.keys.iter().filter_map(|key| Hmac::<Sha256>::new_from_slice(key).ok());
-        let mut macs = macs.map(|mac| mac.chain_update(&prefix).chain_update(body));
-        if !macs.any(|mac| signatures.iter().any(|signature| mac.clone().verify_slice(signature).is_ok())) {
-            return Err(
-                "no signature of the delivery matches: check the secret, and that nothing changes the body".into()
-            );
-        }
+        let unix_s = self.check_signature(headers, body)?;
         let is_recent = |time: &str| time.parse().is_ok_and(|time| (now_unix_ms / 1_000).abs_diff(time) <= TOLERANCE_S);
         match unix_s.is_none_or(is_recent) {
             true => Ok(()),
             false => Err(format!("the signed time is over {TOLERANCE_S} s from now: check the clock of the receiver")),
         }
+    }
+
+    /// Returns the signed time of a delivery, if one of its signatures matches.
+    fn check_signature<'a>(&self, headers: &'a HeaderMap, body: &[u8]) -> Result<Option<&'a str>, &'static str> {
+        let Signed { prefix, unix_s, signatures } = self.sender.signed(headers);
+        let matches = |mac: Hmac<Sha256>| signatures.iter().any(|one| mac.clone().verify_slice(one).is_ok());
+        match self.macs(&prefix, body).any(matches) {
+            true => Ok(unix_s),
+            false => Err("no signature of the delivery matches: check the secret, and that nothing changes the body"),
+        }
+    }
+
+    fn macs(&self, prefix: &str, body: &[u8]) -> impl Iterator<Item = Hmac<Sha256>> {
+        let macs = self.keys.iter().filter_map(|key| Hmac::<Sha256>::new_from_slice(key).ok());
+        macs.map(move |mac| mac.chain_update(prefix).chain_update(body))
     }
 }
 
@@ -153,4 +205,44 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
 
 pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderName;
+    use serde_json::Value;
+
+    use super::*;
+
+    const DAY_MS: u64 = 86_400_000;
+
+    #[test]
+    fn only_a_real_delivery_is_signed_again() {
+        let vectors: Value =
+            serde_json::from_str(include_str!("../../../conformance/vectors/key-sources.json")).unwrap();
+        let mut senders = Vec::new();
+        for case in
+            vectors["webhooks"].as_array().unwrap().iter().filter(|case| case["result"].as_str().unwrap().contains(':'))
+        {
+            let pairs: Vec<(String, String)> = serde_json::from_value(case["headers"].clone()).unwrap();
+            let line = |(name, value): &(String, String)| (HeaderName::try_from(name).unwrap(), value.parse().unwrap());
+            let mut headers = HeaderMap::from_iter(pairs.iter().map(line));
+            let old: Vec<String> = serde_json::from_value(case["secrets"].clone()).unwrap();
+            let (body, later_ms) = (case["body"].as_str().unwrap().as_bytes(), 40_000 * DAY_MS);
+            let sender = WebhookSender::of_delivery(&headers).unwrap();
+            assert_eq!(sender.as_str(), case["sender"]);
+            assert!(sender.sign_again(&old, (&mut headers, b"{}."), later_ms).is_err(), "{case}");
+            assert!(sender.sign_again(&["bmV3"], (&mut headers, body), later_ms).is_err(), "{case}");
+
+            let secrets = [vec!["bmV3".to_owned()], old].concat();
+            sender.sign_again(&secrets, (&mut headers, body), later_ms).unwrap();
+            Webhook::new(sender, &["bmV3"]).unwrap().verify(&headers, ComparedBody::Whole(body), later_ms).unwrap();
+            senders.push(sender);
+        }
+        assert!(
+            [WebhookSender::Stripe, WebhookSender::GitHub, WebhookSender::Standard]
+                .iter()
+                .all(|one| senders.contains(one))
+        );
+    }
 }

@@ -14,10 +14,11 @@ use super::memory_budget::MemoryShare;
 use super::service::Endpoint;
 use crate::client::{Error, Reserve, ReserveResponse};
 use crate::http::{
-    Caller, ComparedBody, FailMode, KeyHeader, OnLapse, Rules, describe, endpoint_name, is_secret_header,
+    Caller, ComparedBody, FailMode, KeyHeader, KeySource, OnLapse, Rules, describe, endpoint_name, is_secret_header,
     request_digest,
 };
 use crate::keys::IdempotencyKey;
+use crate::proto::v1::{self, WorkKind};
 
 /// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
 pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
@@ -138,8 +139,7 @@ impl ReserveInput {
             reserve
         };
         if endpoint.rules.key_source().is_webhook() {
-            // Deliveries of one event differ in times and counters, so only the id counts.
-            return client.reserve_with_details(call().digest(vec![0; 32])).await;
+            return client.reserve_with_details(as_delivery(call(), &endpoint.rules)).await;
         }
         let policy = self.policy_for_secrets(endpoint).await;
         let described =
@@ -155,6 +155,19 @@ impl ReserveInput {
             }
             response => response,
         }
+    }
+
+    /// Has the store keep the delivery of a webhook that has not completed its key. Returns whether the store has taken the
+    /// event over. If the call fails, the sender still has the event.
+    pub(super) async fn keep_delivery(&self, endpoint: &Endpoint) -> bool {
+        let Endpoint { shared, rules, .. } = endpoint;
+        let Some(delivery) =
+            rules.key_source().is_webhook().then(|| self.compared.delivery(rules.key_source())).flatten()
+        else {
+            return false;
+        };
+        let keeping = shared.client.keep(as_delivery(self.call(endpoint, Duration::ZERO), rules), delivery);
+        matches!(tokio::time::timeout(shared.record_limit, Box::pin(keeping)).await, Ok(Ok(true)))
     }
 
     /// The store's rules, if the request has a secret and the application's rules do not say whether the store compares it.
@@ -255,6 +268,26 @@ impl ComparedRequest {
         })
     }
 
+    /// The request as the store keeps it. `None` if it is too long, or its headers exceed a node's limits.
+    fn delivery(&self, source: &KeySource) -> Option<v1::Request> {
+        let ComparedBody::Whole(_) = self.body() else { return None };
+        let mut headers = self.headers.clone();
+        if let Some(Ok(authority)) = self.uri.authority().map(|authority| authority.as_str().try_into()) {
+            headers.entry(http::header::HOST).or_insert(authority);
+        }
+        // The header with the event's id stays whatever its name is, or the event could not be delivered again.
+        let id = source.id_header().and_then(|name| Some((name.to_string(), headers.remove(name)?)));
+        let id = id.map(|(name, value)| (name, Bytes::copy_from_slice(value.as_bytes())));
+        let headers = describe(&headers, is_signature_header)?.into_iter().chain(id);
+        Some(v1::Request {
+            method: self.method.to_string(),
+            path: self.target().to_owned(),
+            headers: headers.map(|(name, value)| v1::Header { name, value }).collect(),
+            body: self.body.clone(),
+            partial: false,
+        })
+    }
+
     async fn digest(&self, endpoint: &Arc<Endpoint>) -> [u8; 32] {
         if self.body.len() > INLINE_BYTES {
             let (request, endpoint) = (self.clone(), Arc::clone(endpoint));
@@ -270,6 +303,17 @@ impl ComparedRequest {
         let body = self.body();
         request_digest((&self.method, self.target()), &endpoint.name, &self.headers, body, endpoint.rules.selection())
     }
+}
+
+/// Adds what the store knows of a webhook's delivery. Those of one event differ in times and counters, so only the id counts.
+fn as_delivery(reserve: Reserve, rules: &Rules) -> Reserve {
+    let is_signed = rules.key_source().as_webhook().is_some();
+    reserve.digest(vec![0; 32]).kind(if is_signed { WorkKind::SignedWebhook } else { WorkKind::UnverifiedWebhook })
+}
+
+/// Whether a credential is a signature, which is valid for one body only, and which the receiver needs again.
+fn is_signature_header(name: &str) -> bool {
+    name.split(['-', '_']).any(|word| ["signature", "sig", "hmac"].contains(&word))
 }
 
 /// Whether these settings keep requests, and so their paths, from the store.

@@ -117,6 +117,7 @@ impl ExecutedRequest {
             };
             let reporting = report_cause(&self.grant, &cause, Duration::ZERO);
             let _lapses_without_it = tokio::time::timeout(shared.record_limit, reporting).await;
+            self.keep_delivery().await;
             return drop(caller.send(failure));
         }
         let problem = self.endpoint.problem(&Refusal::HandlerFailed, &Refusal::HandlerFailed.detail(), false, None);
@@ -403,7 +404,9 @@ impl ExecutedRequest {
     }
 
     async fn status_after(&self, releasing: impl Future<Output = Result<UpdateOutcome, Error>>) -> Status {
-        match tokio::time::timeout(self.endpoint.shared.record_limit, releasing).await {
+        let released = tokio::time::timeout(self.endpoint.shared.record_limit, releasing).await;
+        self.keep_delivery().await;
+        match released {
             Ok(Ok(UpdateOutcome::Done)) => Status::Released,
             // The result is unknown; if the key was not released, its lease expires.
             Ok(Ok(UpdateOutcome::Stale(_)) | Err(_)) | Err(_) => Status::Unknown,
@@ -439,6 +442,12 @@ impl ExecutedRequest {
             Some(cause) => Box::pin(report_cause(&self.grant, cause, grace)).await,
             None => extend_to(&self.grant, grace).await,
         }
+        self.keep_delivery().await;
+    }
+
+    /// Called when the attempt has ended without completing its key, and the store knows that.
+    async fn keep_delivery(&self) {
+        Box::pin(self.question.keep_delivery(&self.endpoint)).await;
     }
 
     fn add_headers(

@@ -30,7 +30,11 @@ pub struct Execution {
 /// The statuses of errors that other services have returned to an execution. A handler that answers with one of them
 /// has run, although a 401 or a 429 would otherwise say that it has not.
 #[derive(Debug, Default)]
-pub(crate) struct ReceivedStatuses(Mutex<BTreeSet<u16>>);
+pub(crate) struct ReceivedStatuses {
+    statuses: Mutex<BTreeSet<u16>>,
+    /// The steps that a service has refused during this execution.
+    refused_steps: Mutex<BTreeSet<String>>,
+}
 
 tokio::task_local! {
     /// Set while the application handles a protected request.
@@ -44,11 +48,20 @@ impl ReceivedStatuses {
     }
 
     pub(crate) fn add(&self, status: u16) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(status);
+        self.statuses.lock().unwrap_or_else(PoisonError::into_inner).insert(status);
+    }
+
+    /// Notes the refusal of a step. Returns whether an earlier attempt has got it, and not this one.
+    pub(crate) fn is_earlier_refusal(&self, step: &str, is_replay: bool) -> bool {
+        let mut refused = self.refused_steps.lock().unwrap_or_else(PoisonError::into_inner);
+        if !is_replay {
+            refused.insert(step.to_owned());
+        }
+        !refused.contains(step)
     }
 
     pub(super) fn contains(&self, status: u16) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&status)
+        self.statuses.lock().unwrap_or_else(PoisonError::into_inner).contains(&status)
     }
 }
 

@@ -94,6 +94,8 @@ where
         }
         let is_sealed = matches!(&outcome, Outcome::Replay(replay) if is_seal(replay));
         let has_failed = matches!(&outcome, Outcome::Replay(replay) if is_unknown_outcome(&replay.envelope));
+        let is_postponed =
+            matches!(outcome, Outcome::InProgress { .. } | Outcome::OutcomeUnknown { .. } | Outcome::Limited { .. });
         let refusal = match outcome {
             Outcome::Granted(grant) => return self.execute(grant, epoch, answer).await,
             Outcome::Replay(replay) => match replay_response(&self.endpoint, &self.input, replay, epoch.as_deref()) {
@@ -127,7 +129,11 @@ where
             Outcome::Expired => Refusal::KeyExpired,
             Outcome::Limited { limit, quota, retry_after } => Refusal::limited(limit, quota, millis(retry_after)),
         };
-        self.refuse(&refusal, None, epoch.as_deref(), answer);
+        let mut response = self.refusal_response(&refusal, None, epoch.as_deref());
+        if is_postponed && Box::pin(self.input.keep_delivery(&self.endpoint)).await {
+            response = acknowledgement(response);
+        }
+        let _gone = answer.send(Ok(Ok(response)));
     }
 
     /// Reads a long request to its end, because the store has compared only its beginning. Returns its refusal unless it
@@ -273,6 +279,14 @@ where
             Err(panic) => Box::pin(executed.fail(Err(panic), answer)).await,
         }
     }
+}
+
+/// Turns the refusal of a delivery into the answer for an event that the store has taken over.
+fn acknowledgement<R: Body>(refusal: Response<LayerBody<R>>) -> Response<LayerBody<R>> {
+    let mut response = Response::new(LayerBody::buffered(Bytes::new(), None));
+    *response.extensions_mut() = refusal.into_parts().0.extensions;
+    response.headers_mut().insert("idempotency-status", HeaderValue::from_static("kept"));
+    response
 }
 
 /// Whether `holdfast reconcile` has completed the key without knowing its request.

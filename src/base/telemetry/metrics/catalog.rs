@@ -144,6 +144,12 @@ table! {
             "Held keys: their outcome is unknown, and their retries are refused. Every node reports those of the whole cluster. An endpoint without any has no sample. The number of label sets is limited.";
         OLDEST_HELD_KEY_AGE = Gauge, "holdfast_oldest_held_key_age_seconds" ["tenant" "endpoint"]
             "Time since the request of the oldest of those keys began.";
+        EVENTS_KEPT = Gauge, "holdfast_events_kept" ["tenant" "endpoint"]
+            "Events of webhooks that have not run, and whose delivery the store keeps. Reported like held keys.";
+        OLDEST_KEPT_EVENT_AGE = Gauge, "holdfast_oldest_kept_event_age_seconds" ["tenant" "endpoint"]
+            "Time since the first attempt of the oldest of those events began.";
+        PAUSES = Gauge, "holdfast_pauses" ["tenant" "endpoint"]
+            "Paused workers of jobs or signed webhooks, plus 1 if the whole endpoint is paused. Every node reports those of its region. An endpoint without any has no sample.";
         VOTES = Gauge, "holdfast_votes" []
             "Registered keys on which the region has a vote, as applied by this node. A vote stays for about a second, and for longer while its region is lost. Only in multi-region clusters.";
         TENANT_KEYS = Gauge, "holdfast_tenant_keys" ["tenant"]

@@ -63,6 +63,8 @@ label! {
         Resolve = "resolve",
         /// Reads the record of a key.
         Lookup = "lookup",
+        /// Keeps the delivery of a webhook.
+        Keep = "keep",
     }
 }
 
@@ -107,6 +109,12 @@ label! {
         Found = "found",
         /// There is no record.
         Absent = "absent",
+        /// The store has a delivery of the event.
+        Kept = "kept",
+        /// The store has taken the event over, and its sender gets a 2xx.
+        Acknowledged = "acknowledged",
+        /// The store has no delivery of the event.
+        NotKept = "not_kept",
         /// A failure: nothing was done, and nothing will be.
         FailedDefinite = "failed_definite",
         /// A failure: the call may have been executed, or may still be.
@@ -171,6 +179,8 @@ label! {
         EndpointClientRate = "endpoint_client_rate",
         /// New keys per second of one scope of the endpoint.
         EndpointScopeRate = "endpoint_scope_rate",
+        /// The attempts of the worker or the endpoint keep ending as held.
+        Paused = "paused",
     }
 }
 
@@ -237,6 +247,7 @@ impl Method {
             Self::Claim => {
                 &[O::Claimed, O::GrantedAgain, O::NotClaimable, O::Limited, O::FailedDefinite, O::FailedIndefinite]
             }
+            Self::Keep => &[O::Kept, O::Acknowledged, O::NotKept, O::FailedDefinite, O::FailedIndefinite],
             Self::Lookup => &[O::Found, O::Absent, O::FailedDefinite, O::FailedIndefinite],
         }
     }

@@ -9,7 +9,7 @@ use holdfast_client::http::{Refusal, SERVICE_CODES};
 use http::{StatusCode, header};
 
 use super::report::{Diagnosis, NotPassed};
-use super::wire::Response;
+use crate::cli::origin::Response;
 
 const STATUSES: [&str; 6] = ["executed", "replayed", "released", "unknown", "unrecorded", "unprotected"];
 

@@ -15,7 +15,6 @@ mod request;
 mod steps;
 mod store;
 mod variables;
-mod wire;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,8 +29,6 @@ use super::{Drill, Ended};
 use crate::base::{clock, humanize};
 use crate::cli::exit::CommandError;
 use crate::cli::output;
-
-pub(super) use self::wire::Origin;
 
 /// Reads the requests, and says which effects they can have.
 ///

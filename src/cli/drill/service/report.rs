@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::cli::drill::report::{DOCUMENT_VERSION, metrics_head, millis, worse_exit};
 use crate::cli::exit::{CommandError, Exit};
+use crate::cli::origin::NoResponse;
 use crate::cli::output;
 
 /// Why the later steps of a request are skipped. The text omits them, or they would bury the failure.
@@ -42,6 +43,15 @@ pub(super) enum NotPassed {
     Unavailable(String),
     /// The step does not apply to this service, so it does not change the exit code.
     Skipped(&'static str),
+}
+
+impl From<NoResponse> for NotPassed {
+    fn from(error: NoResponse) -> Self {
+        match error {
+            NoResponse::Unavailable(why) => Self::Unavailable(why),
+            NoResponse::Untrusted(why) => Self::Unproven(why),
+        }
+    }
 }
 
 /// The likely cause of a failure, and its remedy.

@@ -16,11 +16,11 @@ use uuid::Uuid;
 use super::editor_files;
 use super::http_file::{HttpFile, WrittenRequest};
 use super::variables::{Expansion, Variables};
-use super::wire::Origin;
 use crate::base::ids::EndpointName;
 use crate::base::limits::{MAX_DRILL_REQUEST_BYTES, MAX_DRILL_REQUESTS};
 use crate::base::{clock, files, humanize};
 use crate::cli::drill::deployment::random;
+use crate::cli::origin::{Message, Origin};
 use crate::cli::output;
 
 const KEY_HEADER: &str = "idempotency-key";
@@ -193,6 +193,10 @@ impl Source {
 }
 
 impl Request {
+    pub(super) fn message(&self) -> Message<'_> {
+        Message { method: &self.method, target: &self.target, headers: &self.headers, body: &self.body }
+    }
+
     /// The same key with another body: an object or a form gets a further member. Any other request gets another query.
     pub(super) fn with_other_payload(&self) -> Self {
         let content_type = content_type(&self.headers);

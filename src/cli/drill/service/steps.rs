@@ -11,8 +11,8 @@ use super::protection::Expectations;
 use super::report::{AFTER_REPLAY, Diagnosis, NotPassed, Step, StepReport, StepResult};
 use super::request::{Request, Template};
 use super::store::Store;
-use super::wire::{Origin, RESPONSE_TIMEOUT, Response};
 use crate::base::clock;
+use crate::cli::origin::{Origin, RESPONSE_TIMEOUT, Response};
 
 /// Concurrent requests: enough to reach several instances, and few enough for the rate limit of a staging system.
 const AT_ONCE: usize = 8;
@@ -108,7 +108,7 @@ impl<'a> Trial<'a> {
         let request = self.new_request()?;
         // All connect first, or the handshakes would spread the requests out.
         let connections = try_join_all((0..AT_ONCE).map(|_| request.origin.connect(&self.tls))).await?;
-        let responses = join_all(connections.into_iter().map(|connection| connection.send(&request))).await;
+        let responses = join_all(connections.into_iter().map(|connection| connection.send(request.message()))).await;
         let responses = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
         judge::concurrent(&responses, self.is_filtered())?;
         *work = responses
@@ -126,12 +126,12 @@ impl<'a> Trial<'a> {
         let request = self.new_request()?;
         let connect = || request.origin.connect(&self.tls);
         let (caller, prober) = tokio::try_join!(connect(), connect())?;
-        let mut running = Box::pin(caller.send(&request));
+        let mut running = Box::pin(caller.send(request.message()));
         // A request whose caller leaves before it has begun is rightly executed by the retry. The refusal of another request
         // with its key proves that it has begun.
         let mut probe = std::pin::pin!(async {
             tokio::time::sleep(work / 3).await;
-            let response = prober.send(&request.with_other_query()).await;
+            let response = prober.send(request.with_other_query().message()).await;
             // The store may refuse the probe before the service has its grant, which can wait for another region.
             tokio::time::sleep(work / 4).await;
             response
@@ -275,7 +275,7 @@ impl<'a> Trial<'a> {
     }
 
     async fn send(&self, request: &Request) -> Result<Response, NotPassed> {
-        request.origin.connect(&self.tls).await?.send(request).await
+        Ok(request.origin.connect(&self.tls).await?.send(request.message()).await?)
     }
 
     fn new_request(&self) -> Result<Request, NotPassed> {

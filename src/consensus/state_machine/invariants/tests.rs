@@ -48,6 +48,7 @@ fn after_a_lapse(directory: &TempDir) -> (StateMachine, KeyOperation) {
         doubt: Doubt::Settled,
         expected_token: None,
         request: None,
+        worker: None,
     };
     let reply = machine.apply_key(&operation(CommandKind::Reserve(Box::new(reserve.clone()))), decide).unwrap();
     let OperationReply::Key(KeyReply::Granted(grant)) = reply else { panic!("{reply:?}") };

@@ -30,6 +30,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Reservations/Release", OnKey(v1::ReleaseRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Extend", OnKey(v1::ExtendRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Checkpoint", OnKey(v1::CheckpointRequest::PERMISSION)),
+    ("/holdfast.v1.Reservations/Keep", OnKey(v1::KeepRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Lookup", OnKey(v1::LookupRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Peek", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Claim", OnKey(v1::ClaimRequest::PERMISSION)),
@@ -103,6 +104,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/v1/release", OnKey(v1::ReleaseRequest::PERMISSION)),
     ("/v1/extend", OnKey(v1::ExtendRequest::PERMISSION)),
     ("/v1/checkpoint", OnKey(v1::CheckpointRequest::PERMISSION)),
+    ("/v1/keep", OnKey(v1::KeepRequest::PERMISSION)),
     ("/v1/peek", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/v1/claim", OnKey(v1::ClaimRequest::PERMISSION)),
     ("/v1/resolve", OnKey(v1::ResolveRequest::PERMISSION)),
@@ -174,6 +176,15 @@ key_requests! {
     GetContractRequest needs UseKeys;
 }
 
+impl KeyRequest for v1::KeepRequest {
+    const PERMISSION: Permission = UseKeys;
+
+    fn attempt(&self) -> Attempt<'_> {
+        let tenant = self.reserve.as_ref().map_or("", |reserve| &reserve.tenant);
+        Attempt { tenant: Some(tenant), ..Attempt::new(UseKeys) }
+    }
+}
+
 impl<'a> From<&'a Call> for Attempt<'a> {
     fn from(call: &'a Call) -> Self {
         match call {
@@ -183,6 +194,7 @@ impl<'a> From<&'a Call> for Attempt<'a> {
             Call::Release(request) => request.attempt(),
             Call::Extend(request) => request.attempt(),
             Call::Checkpoint(request) => request.attempt(),
+            Call::Keep(request) => request.attempt(),
             Call::Claim(request) => request.attempt(),
             Call::Resolve(request) => request.attempt(),
         }

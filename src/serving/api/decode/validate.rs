@@ -10,6 +10,7 @@ use crate::base::ids::{CallerDigest, EndpointName, Fingerprint, IdError, Idempot
 use crate::base::limits;
 use crate::region::calls::Envelope;
 use crate::rules::reservation::record::Checkpoint;
+use crate::storage::codec::pb;
 
 /// HTTP statuses (RFC 9110 section 15).
 const STATUSES: std::ops::RangeInclusive<u32> = 100..=599;
@@ -28,6 +29,13 @@ const ENVELOPE_HEADERS: HeaderRules = HeaderRules {
     field: "envelope.headers",
     malformed: Code::EnvelopeInvalid,
     too_large: Code::EnvelopeTooLarge,
+    allows_pseudo_headers: false,
+};
+
+const DELIVERY_HEADERS: HeaderRules = HeaderRules {
+    field: "delivery.headers",
+    malformed: Code::InputInvalid,
+    too_large: Code::InputInvalid,
     allows_pseudo_headers: false,
 };
 
@@ -191,6 +199,44 @@ pub(super) fn envelope(envelope: v1::Envelope, max_body_bytes: usize) -> Result<
     check_headers(&headers, ENVELOPE_HEADERS)?;
     let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
     Ok(Envelope { status, headers, body })
+}
+
+/// The worker of a Reserve. Empty for the kinds of work that strangers can make fail, which are never paused.
+pub(super) fn worker(kind: i32, name: String) -> Result<String, ApiError> {
+    if name.len() > limits::MAX_WORKER_BYTES {
+        let detail = format!("worker has {} bytes: send at most {}", name.len(), limits::MAX_WORKER_BYTES);
+        return Err(invalid(Code::InputInvalid, "worker", detail));
+    }
+    Ok(match v1::WorkKind::try_from(kind) {
+        Ok(v1::WorkKind::Job | v1::WorkKind::SignedWebhook) => name,
+        Ok(v1::WorkKind::Unspecified | v1::WorkKind::UnverifiedWebhook) | Err(_) => String::new(),
+    })
+}
+
+/// A delivery that can be sent again as it is.
+pub(super) fn delivery(delivery: v1::Request) -> Result<pb::Delivery, ApiError> {
+    let v1::Request { method, path, headers, body, partial } = delivery;
+    let refuse = |field, detail: String| Err(invalid(Code::InputInvalid, field, detail));
+    if !is_token(&method) || method.len() > limits::MAX_ENDPOINT_BYTES {
+        return refuse("delivery.method", "the method is not an http token: send one such as POST".to_owned());
+    }
+    let most = limits::MAX_DELIVERY_PATH_BYTES;
+    if !path.starts_with('/') || path.len() > most || http::uri::PathAndQuery::try_from(&*path).is_err() {
+        return refuse(
+            "delivery.path",
+            format!("the path is not valid: send it as it came, with at most {most} bytes"),
+        );
+    }
+    let most = limits::MAX_FINGERPRINTED_BODY_BYTES;
+    if partial || body.len() > most {
+        return refuse(
+            "delivery.body",
+            format!("the body is too long to be kept: send a whole one of at most {most} bytes"),
+        );
+    }
+    check_headers(&headers, DELIVERY_HEADERS)?;
+    let headers = headers.into_iter().map(|v1::Header { name, value }| pb::Header { name, value }).collect();
+    Ok(pb::Delivery { method, path, headers, body })
 }
 
 pub(super) fn request_headers(headers: &[v1::Header]) -> Result<(), ApiError> {

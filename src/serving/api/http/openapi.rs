@@ -37,6 +37,7 @@ use super::schemas;
         super::resolve,
         super::lookup,
         super::peek,
+        super::keep,
         super::queries::list_keys,
         super::queries::watch_keys,
         super::queries::contract,

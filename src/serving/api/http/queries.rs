@@ -44,7 +44,7 @@ struct ListQuery {
 }
 
 /// A state of keys. `unfinished` is `lapsed`, `outcome_unknown`, or `released` with a checkpoint. `failed` is
-/// `completed` with a stored failure. Held keys have the state `outcome_unknown`.
+/// `completed` with a stored failure. `kept` is any key with the delivery of a webhook. Held keys have the state `outcome_unknown`.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum ListedState {
@@ -55,6 +55,7 @@ enum ListedState {
     Completed,
     Unfinished,
     Failed,
+    Kept,
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -135,6 +136,9 @@ struct KeySummary {
     /// Present if an operator may correct the outcome. Not in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u32>,
+    /// Present and true if the key has the delivery of a webhook. Not in events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kept: Option<bool>,
 }
 
 /// The policy of an endpoint, with all defaults resolved. The texts are values of policy fields.
@@ -195,8 +199,9 @@ pub(super) async fn list_keys(
     let ListQuery { state, endpoint, cause, since_unix_ms, until_unix_ms, after, limit } = extract::parse_query(&uri)?;
     let unfinished = matches!(state, Some(ListedState::Unfinished));
     let failed = matches!(state, Some(ListedState::Failed));
+    let kept = matches!(state, Some(ListedState::Kept));
     let state = match state {
-        None | Some(ListedState::Unfinished | ListedState::Failed) => v1::KeyState::Unspecified,
+        None | Some(ListedState::Unfinished | ListedState::Failed | ListedState::Kept) => v1::KeyState::Unspecified,
         Some(ListedState::InProgress) => v1::KeyState::Held,
         Some(ListedState::Lapsed) => v1::KeyState::Lapsed,
         Some(ListedState::OutcomeUnknown) => v1::KeyState::OutcomeUnknown,
@@ -220,6 +225,7 @@ pub(super) async fn list_keys(
         after,
         limit,
         failed,
+        kept,
         cause: cause.unwrap_or_default(),
         since_unix_ms: moment("since_unix_ms", since_unix_ms)?,
         until_unix_ms: moment("until_unix_ms", until_unix_ms)?,
@@ -307,6 +313,7 @@ fn summaries(messages: Vec<v1::KeySummary>) -> Result<Vec<KeySummary>, ApiError>
             began_at_unix_ms: nonzero(message.began_at_unix_ms),
             cause: nonempty(message.cause),
             revision: message.revision,
+            kept: message.kept.then_some(true),
         })
     };
     messages.into_iter().map(summary).collect::<Option<_>>().ok_or(ApiError::ResponseIncomplete)

@@ -66,6 +66,32 @@ pub(super) struct ReserveRequest {
     /// The id under which the service logs the request: its correlation id, or the id of its trace. A lookup returns it
     /// while the key has no response. The first 128 characters are kept.
     correlation_id: Option<String>,
+    /// Who sends the work again if it is refused. Omit it for a request, whose failures may be caused by strangers.
+    kind: Option<WorkKind>,
+    /// Up to 64 bytes that name the process which would execute a job or a signed webhook. The store then pauses a worker
+    /// or an endpoint whose attempts keep ending as held: free keys get `limited`, with the limit `paused`.
+    #[schema(max_length = 64)]
+    worker: Option<String>,
+}
+
+/// A message of a queue, a delivery whose signature the client has verified, or one that only the application verifies.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum WorkKind {
+    Job,
+    SignedWebhook,
+    UnverifiedWebhook,
+}
+
+/// Reports the delivery of a webhook that has not completed its key.
+#[derive(Debug, Deserialize, ToSchema)]
+pub(super) struct KeepRequest {
+    /// The Reserve of the delivery, with `fingerprint` and the `kind` of a webhook.
+    #[schema(value_type = ReserveRequest)]
+    reserve: JsonObject<ReserveRequest>,
+    /// The whole delivery, with the header `host`. Of its credentials it has only the signatures.
+    #[schema(value_type = FingerprintedRequest)]
+    delivery: JsonObject<FingerprintedRequest>,
 }
 
 /// A request for the store to fingerprint.
@@ -320,7 +346,22 @@ impl ReserveRequest {
             shared: self.shared.unwrap_or_default(),
             repeatable: self.repeatable.unwrap_or_default(),
             correlation_id: self.correlation_id.unwrap_or_default(),
+            kind: match self.kind {
+                None => v1::WorkKind::Unspecified,
+                Some(WorkKind::Job) => v1::WorkKind::Job,
+                Some(WorkKind::SignedWebhook) => v1::WorkKind::SignedWebhook,
+                Some(WorkKind::UnverifiedWebhook) => v1::WorkKind::UnverifiedWebhook,
+            }
+            .into(),
+            worker: self.worker.unwrap_or_default(),
         })
+    }
+}
+
+impl KeepRequest {
+    pub(super) fn into_message(self) -> Result<v1::KeepRequest, ApiError> {
+        let (reserve, delivery) = (self.reserve.0.into_message()?, self.delivery.0.into_message()?);
+        Ok(v1::KeepRequest { reserve: Some(reserve), delivery: Some(delivery) })
     }
 }
 

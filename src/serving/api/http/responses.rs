@@ -357,6 +357,35 @@ pub(super) struct KeyAnswer {
     /// Present if an operator may correct the outcome, because it is a stored failure or a verdict.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u32>,
+    /// The delivery that is kept for the event of a webhook.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delivery: Option<Delivery>,
+    /// Present and true if the event's sender has got a 2xx, and will not deliver it again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    acknowledged: Option<bool>,
+}
+
+/// The delivery of a webhook. All members are empty if it was erased.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Delivery {
+    /// The method.
+    method: String,
+    /// The path with its query.
+    path: String,
+    /// `[name, value]` pairs. One character of a value is one byte (ISO 8859-1).
+    headers: Vec<(String, String)>,
+    /// The body, base64 with padding.
+    #[schema(value_type = String)]
+    body_base64: Encoded,
+}
+
+/// What has become of a delivery.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct KeepAnswer {
+    /// The store has a delivery of the event, until its key is completed.
+    pub(super) kept: bool,
+    /// Answer the sender with 200: the key has been held for an hour, and the store has taken the event over.
+    pub(super) acknowledge: bool,
 }
 
 /// An event in a key's history.

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::responses::{
-    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeyAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer,
-    ResolveAnswer,
+    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeepAnswer, KeyAnswer, PeekAnswer, ReleaseAnswer,
+    ReserveAnswer, ResolveAnswer,
 };
 use super::strict_json::{JsonObject, WholeNumber};
 use super::{KeyResponse, epoch_text, extract, requests};
@@ -77,6 +77,7 @@ enum AnswerBody {
     Checkpoint(CheckpointAnswer),
     Lookup(Box<KeyAnswer>),
     Peek(PeekAnswer),
+    Keep(KeepAnswer),
     Claim(ClaimAnswer),
     Resolve(ResolveAnswer),
     Problem(Problem),
@@ -112,6 +113,7 @@ impl AnswerLine {
                 (of.outcome.and_then(CheckpointAnswer::from_outcome).map(Body::Checkpoint), of.epoch)
             }
             Answer::Peek(of) => (of.outcome.and_then(PeekAnswer::from_outcome).map(Body::Peek), of.epoch),
+            Answer::Keep(of) => (Some(Body::Keep(KeepAnswer { kept: of.kept, acknowledge: of.acknowledge })), of.epoch),
             Answer::Claim(of) => (of.outcome.and_then(ClaimAnswer::from_outcome).map(Body::Claim), of.epoch),
             Answer::Resolve(of) => (of.outcome.and_then(ResolveAnswer::from_outcome).map(Body::Resolve), of.epoch),
             Answer::Lookup(of) => {
@@ -149,6 +151,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
         "extend" => Call::Extend(call::<requests::ExtendRequest>(body)?.into_message()),
         "checkpoint" => Call::Checkpoint(call::<requests::CheckpointRequest>(body)?.into_message()?),
         "peek" => Call::Peek(call::<requests::ReserveRequest>(body)?.into_message()?),
+        "keep" => Call::Keep(call::<requests::KeepRequest>(body)?.into_message()?),
         "claim" => Call::Claim(call::<requests::ClaimRequest>(body)?.into_message()?),
         "lookup" => call(body).map(|LookupRequest { tenant, key }| Call::Lookup(v1::LookupRequest { tenant, key }))?,
         // An operator's decision: unknown members are refused.
@@ -157,7 +160,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
         ),
         _ => {
             let detail =
-                "the methods are reserve, complete, release, extend, checkpoint, claim, resolve, lookup and peek";
+                "the methods are reserve, complete, release, extend, checkpoint, keep, claim, resolve, lookup and peek";
             return Err(ApiError::Input { code: Code::InputInvalid, field: "method", detail: detail.to_owned() });
         }
     })

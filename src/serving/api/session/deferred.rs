@@ -28,7 +28,7 @@ pub(super) struct Deferred {
     pub(super) promised_bytes: usize,
 }
 
-/// The size of an answer that only returns a stored response. `None` for any other.
+/// The size of an answer that only returns a stored response or delivery. `None` for any other.
 pub(super) fn stored_bytes(result: &CallResult) -> Option<usize> {
     let envelope = if let Ok(
         Answer::Reserve(v1::ReserveResponse { outcome: Some(v1::reserve_response::Outcome::Replay(replay)), .. })
@@ -37,6 +37,9 @@ pub(super) fn stored_bytes(result: &CallResult) -> Option<usize> {
     {
         &replay.envelope
     } else if let Ok(Answer::Lookup(v1::LookupResponse { record: Some(record), .. })) = result {
+        if let Some(delivery) = &record.delivery {
+            return Some(prost::Message::encoded_len(delivery));
+        }
         &record.envelope
     } else {
         return None;

@@ -18,7 +18,7 @@ pub(super) fn form(visit: &Visit<'_>) -> Form {
     let explanation = html! {
         (facts(named.map(|(what, value)| (what, name(value)))))
         p {
-            "Responses, checkpoints and paths that are stored so far will be erased in all regions. Records stay until their "
+            "Responses, checkpoints, paths and kept deliveries that are stored so far will be erased in all regions. Records stay until their "
             "retention ends, so a retry is not executed: it gets " code { "replay-unavailable" } "."
         }
     };

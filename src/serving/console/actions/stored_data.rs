@@ -1,4 +1,4 @@
-//! Shows what the pages hide: the responses of a key or of a conflict, and a checkpoint's data. Nothing is shown unless the
+//! Shows what the pages hide: the responses of a key or of a conflict, a checkpoint's data, and a kept delivery. Nothing is shown unless the
 //! audit log has the request.
 
 use base64::Engine as _;
@@ -22,7 +22,7 @@ pub(super) fn form(visit: &Visit<'_>) -> Form {
     let named = [("Tenant", tenant), ("Key", key), ("Conflict", id)].into_iter().filter(|(_, value)| !value.is_empty());
     let explanation = html! {
         (facts(named.map(|(what, value)| (what, name(value)))))
-        p { "Responses, checkpoints and paths may contain the data of your users. The audit log will record that you saw them." }
+        p { "Responses, checkpoints, paths and deliveries may contain the data of your users. The audit log will record that you saw them." }
     };
     let command = match id.is_empty() {
         true => format!("holdfast ctl key show {} {}", shell_word(tenant), shell_word(key)),
@@ -43,6 +43,7 @@ pub(super) async fn show(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refu
             }
             @if let Some(envelope) = &record.envelope { (response("Response", envelope)) }
             @if let Some(step) = &record.checkpoint { h2 { "Checkpoint " (name(&step.name)) } (data(&step.data)) }
+            @if let Some(kept) = &record.delivery { (delivery(kept)) }
         };
         (format!("key {tenant}/{key}"), body)
     } else {
@@ -63,13 +64,23 @@ pub(super) async fn show(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refu
 }
 
 fn response(title: &str, envelope: &v1::Envelope) -> Html {
+    html! { h2 { (title) } (message(&format!("Status {}", envelope.status), &envelope.headers, &envelope.body)) }
+}
+
+fn delivery(v1::Request { method, path, headers, body, .. }: &v1::Request) -> Html {
     html! {
-        h2 { (title) }
+        h2 { "Kept delivery" }
+        @if method.is_empty() { p.hint { "It was erased." } } @else { (message(&format!("{method} {path}"), headers, body)) }
+    }
+}
+
+fn message(first_line: &str, headers: &[v1::Header], body: &[u8]) -> Html {
+    html! {
         pre {
-            "Status " (envelope.status)
-            @for header in &envelope.headers { "\n" (header.name) ": " (String::from_utf8_lossy(&header.value)) }
+            (first_line)
+            @for header in headers { "\n" (header.name) ": " (String::from_utf8_lossy(&header.value)) }
         }
-        (data(&envelope.body))
+        (data(body))
     }
 }
 

@@ -165,6 +165,15 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
             html! { @if let Some(step) = &record.checkpoint { (name(&step.name)) ", " (size(step.data.len())) } },
         ),
         (
+            "Kept delivery",
+            html! {
+                @if let Some(delivery) = &record.delivery {
+                    @if delivery.method.is_empty() { "erased" } @else { (size(delivery.body.len())) }
+                    @if record.acknowledged { ". Its sender has got a 2xx, so only " code { "holdfast ctl key redeliver" } " runs it." }
+                }
+            },
+        ),
+        (
             "Stored response",
             html! { @if let Some(response) = &record.envelope { "status " (response.status) ", " (size(response.body.len())) } },
         ),
@@ -175,7 +184,10 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         [time(event.at_unix_ms), cell(&event.kind), html! { code { (fencing(event.fencing)) } }, user(&event.detail)]
     });
     let is_open = is_in_doubt || [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state());
-    let has_data = record.envelope.is_some() || record.checkpoint.is_some() || !record.path.is_empty();
+    let has_data = record.envelope.is_some()
+        || record.checkpoint.is_some()
+        || record.delivery.is_some()
+        || !record.path.is_empty();
     html! {
         @if !is_in_doubt { (verdict) }
         @if visit.may_act() {

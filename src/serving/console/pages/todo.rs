@@ -1,9 +1,10 @@
-//! To do: keys in doubt, unknown outcomes and open conflicts, oldest first.
+//! To do: keys in doubt, unknown outcomes, kept events and open conflicts, oldest first.
 
 use holdfast_client::proto::v1;
 use maud::{Html, html};
 
 use crate::base::{humanize, limits};
+use crate::rules::reservation::held::HeldEndpoint;
 use crate::serving::api::conflicts;
 use crate::serving::console::layout::{Page, Refusal};
 use crate::serving::console::visit::{Visit, link};
@@ -15,7 +16,7 @@ use crate::serving::console::widgets::{
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
     let doubt = super::doubt::section(visit).await;
-    let mut body = html! { (doubt) (unknown_outcomes(visit)) };
+    let mut body = html! { (doubt) (unknown_outcomes(visit)) (kept_events(visit)) };
     if !visit.region.is_single_region() {
         command.push_str("; holdfast ctl conflicts");
         let conflicts = open_conflicts(visit).await?;
@@ -47,16 +48,7 @@ fn unknown_outcomes(visit: &Visit<'_>) -> Html {
     let held = visit.region.key_queries().held();
     let total: u64 = held.iter().map(|one| one.keys).sum();
     let (shown, pager) = visit.window("from", &held);
-    let rows = shown.iter().map(|one| {
-        let (tenant, endpoint) = (one.tenant.as_str(), one.endpoint.as_str());
-        let list = link("keys", &[("tenant", tenant), ("endpoint", endpoint), ("state", "outcome_unknown")]);
-        [
-            html! { (endpoint_link(tenant, endpoint)) div.hint { (name(tenant)) } },
-            count(one.keys),
-            since(visit, one.oldest.unix_ms()),
-            html! { a href=(list) aria-label={ "Show the keys of " (endpoint) " of " (tenant) } { "Show the keys" } },
-        ]
-    });
+    let rows = shown.iter().map(|one| endpoint_row(visit, one, "outcome_unknown"));
     html! {
         h2 { "Unknown outcomes" @if total > 0 { " " (badge(Level::Urgent, humanize::count(total))) } }
         (visit.console.last_run.report())
@@ -69,6 +61,39 @@ fn unknown_outcomes(visit: &Visit<'_>) -> Html {
         (table([Text("Endpoint"), Number("Held keys"), Text("Oldest request"), Text("Action")], rows, "No outcome is unknown."))
         (pager)
     }
+}
+
+/// The events of webhooks that have not run. Most clusters have none, and no section.
+fn kept_events(visit: &Visit<'_>) -> Html {
+    let kept = visit.region.key_queries().kept();
+    let total: u64 = kept.iter().map(|one| one.keys).sum();
+    let (shown, pager) = visit.window("events_from", &kept);
+    let rows = shown.iter().map(|one| endpoint_row(visit, one, "kept"));
+    html! {
+        @if total > 0 {
+            h2 { "Kept events " (badge(Level::Warning, humanize::count(total))) }
+            p.hint {
+                "The store has a delivery of these webhooks until they have run. If their sender has stopped, "
+                code { "holdfast ctl key redeliver" } " sends those that are not held. "
+                (runbook_link("unknown-outcomes", "Runbook"))
+            }
+            (table([Text("Endpoint"), Number("Events"), Text("Oldest event"), Text("Action")], rows, ""))
+            (pager)
+        }
+    }
+}
+
+/// The keys of an endpoint that are listed under `state`.
+fn endpoint_row(visit: &Visit<'_>, counted: &HeldEndpoint, state: &str) -> [Html; 4] {
+    let (tenant, endpoint) = (counted.tenant.as_str(), counted.endpoint.as_str());
+    let list = link("keys", &[("tenant", tenant), ("endpoint", endpoint), ("state", state)]);
+    let show = if state == "kept" { "Show the events" } else { "Show the keys" };
+    [
+        html! { (endpoint_link(tenant, endpoint)) div.hint { (name(tenant)) } },
+        count(counted.keys),
+        since(visit, counted.oldest.unix_ms()),
+        html! { a href=(list) aria-label={ (show) " of " (endpoint) " of " (tenant) } { (show) } },
+    ]
 }
 
 async fn open_conflicts(visit: &Visit<'_>) -> Result<Html, Refusal> {

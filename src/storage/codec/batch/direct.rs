@@ -8,7 +8,7 @@ use crate::rules::reservation::command::{CommandKind, Doubt};
 use crate::storage::codec::pb;
 use crate::storage::codec::record::{terms_to, token_to};
 use crate::storage::codec::registration::homing_to;
-use crate::storage::codec::story::write_request;
+use crate::storage::codec::story::{worker_to, write_request};
 use crate::storage::codec::wire::{bytes, fingerprint, message, nested, nonce, number, present};
 
 /// Appends the fields of an operation to `to`.
@@ -27,6 +27,7 @@ pub(super) fn write_operation(to: &mut Vec<u8>, operation: &LogOperation) {
                 if let Some(request) = &reserve.request {
                     write_request(to, 7, request);
                 }
+                number(to, 8, worker_to(reserve.worker).into());
             });
         }
         if let CommandKind::Complete(complete) = &on_key.command.kind {

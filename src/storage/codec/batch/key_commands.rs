@@ -6,12 +6,13 @@ use super::{KeyOperation, WHAT, direct};
 use crate::base::ids::{EndpointName, Epoch, FencingToken, HomeId, IdError, IdempotencyKey, RecordKey, TenantId};
 use crate::rules::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use crate::rules::reservation::correct::Correction;
+use crate::storage::codec::delivery::{keep_from, keep_to};
 use crate::storage::codec::record::{
     attempt_from, attempt_to, checkpoint_from, checkpoint_to, digest_from, digest_to, endpoint_from, fingerprint_from,
     fingerprint_to, nonce_from, nonce_to, terms_from, terms_to, token_from, token_to,
 };
 use crate::storage::codec::registration::{self, homing_from, homing_to};
-use crate::storage::codec::story::{request_from, request_to};
+use crate::storage::codec::story::{request_from, request_to, worker_from, worker_to};
 use crate::storage::codec::{CodecError, pb, required};
 
 /// The last parsed names. Most operations of a batch have the same ones, and share them.
@@ -88,6 +89,7 @@ fn kind_to(kind: &CommandKind, envelope: &Bytes) -> pb::key_command::Kind {
         }
         CommandKind::Void { token } => To::Void(token_to(*token)),
         CommandKind::Presume(presume) => To::Presume(registration::presume_to(presume)),
+        CommandKind::Keep(keep) => To::Keep(keep_to(keep)),
         CommandKind::Correct(correction) => To::Correct(pb::Correct {
             verdict: Some(verdict_to(correction.verdict, (&correction.actor, &correction.reason), envelope)),
             attempt: Some(attempt_to(&correction.attempt)),
@@ -107,6 +109,7 @@ fn reserve_to(reserve: &Reserve) -> pb::Reserve {
         doubt: direct::doubt_to(reserve.doubt).into(),
         known: reserve.expected_token.map(token_to),
         request: reserve.request.as_ref().map(request_to),
+        worker: worker_to(reserve.worker),
     }
 }
 
@@ -125,6 +128,7 @@ fn reserve_from(reserve: pb::Reserve, names: &mut NameCache) -> Result<Reserve, 
         },
         expected_token: reserve.known.map(|token| FencingToken { epoch: Epoch(token.epoch), sequence: token.sequence }),
         request: reserve.request.map(request_from),
+        worker: worker_from(reserve.worker),
     })
 }
 
@@ -228,6 +232,7 @@ fn kind_from(kind: pb::key_command::Kind, names: &mut NameCache) -> Result<(Comm
             plain(CommandKind::Lapse { token: token_from(lapse.token, WHAT)?, lease_revision: lapse.lease_revision })
         }
         From::Presume(presume) => plain(CommandKind::Presume(Box::new(registration::presume_from(presume)?))),
+        From::Keep(keep) => plain(CommandKind::Keep(Box::new(keep_from(keep, WHAT)?))),
         From::Void(token) => plain(CommandKind::Void { token: token_from(Some(token), WHAT)? }),
     })
 }

@@ -4,6 +4,7 @@ use crate::base::ids::{Epoch, HomeId};
 use crate::rules::multi_region::regional_epoch::EpochCommand;
 use crate::rules::reservation::import::Import;
 use crate::storage::codec::batch::{ImportOperation, LogOperation, WHAT};
+use crate::storage::codec::delivery::{delivery_from, delivery_to};
 use crate::storage::codec::record::{
     attempt_from, attempt_to, checkpoint_from, checkpoint_to, endpoint_from, home_from, record_key_from, terms_from,
     terms_to,
@@ -51,6 +52,8 @@ pub(super) fn import_to(operation: &ImportOperation) -> pb::Import {
         answered: import.answered,
         homing: homing_to(*homing).into(),
         story: import.story.as_deref().map(story_to),
+        delivery: import.delivery.as_deref().map(delivery_to),
+        drops_delivery: import.drops_delivery,
         retracted: import.retracted.iter().map(retraction_to).collect(),
     }
 }
@@ -70,6 +73,8 @@ pub(super) fn import_from(message: pb::Import) -> Result<ImportOperation, CodecE
             is_newer_checkpoint: message.last_word,
             answered: message.answered,
             story: story_from(message.story, WHAT)?,
+            delivery: delivery_from(message.delivery, WHAT)?,
+            drops_delivery: message.drops_delivery,
             retracted: retractions_from(message.retracted, WHAT)?,
         },
     })

@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::base::ids::{Digest, TenantId};
 use crate::rules::multi_region::command::{KeyChange, Mutation, StreamChange};
+use crate::storage::codec::delivery::{delivery_from, delivery_to};
 use crate::storage::codec::record::{endpoint_from, record_key_from};
 use crate::storage::codec::story::{story_from, story_to};
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
@@ -38,6 +39,7 @@ pub fn encode_mutation(change: &StreamChange) -> Bytes {
             placed: change.checkpoint_update.as_ref().map(attempt::checkpoint_update_to),
             registered: change.is_registered,
             story: change.story.as_deref().map(story_to),
+            delivery: change.delivery.as_deref().map(delivery_to),
             retracted: change.retracted.iter().map(conflicts::retraction_to).collect(),
         }),
         StreamChange::RegistrationsEnded { below } => pb::mutation::Change::RegistrationsEndedBelow(*below),
@@ -69,6 +71,7 @@ pub fn decode_mutation(bytes: Bytes) -> Result<Mutation, CodecError> {
                     .transpose()?,
                 is_registered: change.registered,
                 story: story_from(change.story, MUTATION)?,
+                delivery: delivery_from(change.delivery, MUTATION)?,
                 retracted: conflicts::retractions_from(change.retracted, MUTATION)?,
             }))
         }

@@ -17,6 +17,7 @@ use crate::rules::policy::Consistency;
 use crate::rules::policy::consistency_rules::ConsistencyRules;
 use crate::rules::policy::pattern::{Pattern, Target};
 use crate::storage::codec::cluster_config::{signature_from, signature_to};
+use crate::storage::codec::delivery::{delivery_from, delivery_to};
 use crate::storage::codec::multi_region::attempt::{
     attempt_from, attempt_to, checkpoint_update_from, checkpoint_update_to,
 };
@@ -243,6 +244,7 @@ pub fn encode_record(record: &MergedRecord) -> Vec<u8> {
         changed_at_unix_ms: record.changed_at.unix_ms(),
         registered: record.is_registered,
         story: record.story.as_deref().map(story_to),
+        delivery: record.delivery.as_deref().map(delivery_to),
         retracted: record.retracted.iter().map(retraction_to).collect(),
     })
 }
@@ -265,6 +267,7 @@ pub fn decode_record(bytes: impl Into<Bytes>) -> Result<MergedRecord, CodecError
         changed_at: LogTime::from_unix_ms(message.changed_at_unix_ms),
         is_registered: message.registered,
         story: story_from(message.story, RECORD)?,
+        delivery: delivery_from(message.delivery, RECORD)?,
         retracted: retractions_from(message.retracted, RECORD)?.into_iter().collect(),
     };
     check(&record)?;

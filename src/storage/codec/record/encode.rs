@@ -4,6 +4,7 @@
 
 use crate::base::ids::Epoch;
 use crate::rules::reservation::record::{Attempt, Phase, Record};
+use crate::storage::codec::delivery::delivery_to;
 use crate::storage::codec::record::{checkpoint_to, kind_to, terms_to, token_to};
 use crate::storage::codec::story::{retraction_to, write_story};
 use crate::storage::codec::wire::{self, bytes, message, nested, number, present};
@@ -54,6 +55,9 @@ pub(crate) fn encode_to(record: &Record, to: &mut Vec<u8>) {
     }
     for retraction in &record.retracted {
         prost::encoding::message::encode(16, &retraction_to(retraction), to);
+    }
+    if let Some(delivery) = &record.delivery {
+        prost::encoding::message::encode(17, &delivery_to(delivery), to);
     }
 }
 

@@ -354,6 +354,7 @@ impl System {
             doubt,
             expected_token: here.record.as_ref().and_then(reservation::Record::last_token),
             request: None,
+            worker: None,
         };
         let command = reservation::KeyCommand { epoch, kind: CommandKind::Reserve(Box::new(reserve)) };
         self.pending.push(Call { of, epoch, named, command, granted: None });

@@ -83,6 +83,7 @@ impl World {
                 Answer::Claim(v1::ClaimResponse { outcome, epoch })
             }
             Call::Peek(request) => Answer::Peek(v1::PeekResponse { outcome: Some(self.peek(&request)), epoch }),
+            Call::Keep(_) => Answer::Keep(v1::KeepResponse { kept: true, acknowledge: false, epoch }),
             Call::Resolve(_) => Answer::Resolve(v1::ResolveResponse { outcome: None, epoch }),
         }
     }

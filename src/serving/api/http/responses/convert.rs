@@ -4,7 +4,7 @@
 use holdfast_client::proto::v1;
 
 use super::{
-    Checkpoint, CheckpointAnswer, ClaimAnswer, Claimed, CompleteAnswer, Envelope, Epoch, Event, ExtendAnswer,
+    Checkpoint, CheckpointAnswer, ClaimAnswer, Claimed, CompleteAnswer, Delivery, Envelope, Epoch, Event, ExtendAnswer,
     FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, PeekAnswer, Recorded, ReleaseAnswer, ReserveAnswer,
     ResolveAnswer, StatusAnswer, TopologyAnswer, TopologyNode,
 };
@@ -159,6 +159,8 @@ impl KeyAnswer {
             path: nonempty(record.path),
             correlation_id: nonempty(record.correlation_id),
             revision: record.revision,
+            delivery: record.delivery.map(delivery),
+            acknowledged: record.acknowledged.then_some(true),
         })
     }
 }
@@ -180,9 +182,16 @@ fn granted(grant: v1::Granted) -> Option<Granted> {
 }
 
 pub(in crate::serving::api::http) fn envelope(envelope: v1::Envelope) -> Option<Envelope> {
-    let headers = envelope.headers.into_iter().map(|header| (header.name, latin1(&header.value))).collect();
     let status = u16::try_from(envelope.status).ok()?;
-    Some(Envelope { status, headers, body_base64: Encoded(envelope.body) })
+    Some(Envelope { status, headers: pairs(envelope.headers), body_base64: Encoded(envelope.body) })
+}
+
+fn delivery(v1::Request { method, path, headers, body, .. }: v1::Request) -> Delivery {
+    Delivery { method, path, headers: pairs(headers), body_base64: Encoded(body) }
+}
+
+fn pairs(headers: Vec<v1::Header>) -> Vec<(String, String)> {
+    headers.into_iter().map(|header| (header.name, latin1(&header.value))).collect()
 }
 
 pub(in crate::serving::api::http) fn fencing(token: v1::FencingToken) -> FencingToken {

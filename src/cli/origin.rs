@@ -1,4 +1,4 @@
-//! Sends a request on an HTTP/1.1 connection of its own. It never resends one and follows no redirect, so that the steps
+//! Sends a request on an HTTP/1.1 connection of its own. It never resends one and follows no redirect, so that a command
 //! can count the effects, and credentials reach only the hosts that the user has named.
 
 use std::fmt;
@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_client::tls::{ALPN_HTTP1, ConnectError, Socket, TlsConnector};
-use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tower::ServiceExt as _;
 
-use super::report::NotPassed;
-use super::request::Request;
 use crate::base::clock;
 use crate::base::limits::MAX_DRILL_RESPONSE_BYTES;
 
@@ -25,7 +23,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The scheme, host and port of a service.
 #[derive(Clone, Debug)]
-pub(in crate::cli::drill) struct Origin(Uri);
+pub(super) struct Origin(Uri);
 
 /// An open connection, for one request.
 pub(super) struct Connection(Box<dyn Socket>);
@@ -38,6 +36,26 @@ pub(super) struct Response {
     pub(super) body: Bytes,
     /// Without the time for connecting.
     pub(super) took: Duration,
+}
+
+/// A request, without its origin.
+#[derive(Clone, Copy)]
+pub(super) struct Message<'a> {
+    pub(super) method: &'a Method,
+    /// Path and query.
+    pub(super) target: &'a str,
+    pub(super) headers: &'a HeaderMap,
+    pub(super) body: &'a Bytes,
+}
+
+/// Why a request has no response.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoResponse {
+    #[error("{0}")]
+    Unavailable(String),
+    /// This machine does not trust the certificate of the service.
+    #[error("{0}")]
+    Untrusted(String),
 }
 
 impl Origin {
@@ -58,8 +76,8 @@ impl Origin {
         self.0.authority().and_then(|host| host.as_str().parse().ok()).expect("an origin has a host of visible ASCII")
     }
 
-    pub(super) async fn connect(&self, tls: &TlsConnector) -> Result<Connection, NotPassed> {
-        let unreachable = |why: &dyn fmt::Display| NotPassed::Unavailable(format!("cannot reach {self}: {why}"));
+    pub(super) async fn connect(&self, tls: &TlsConnector) -> Result<Connection, NoResponse> {
+        let unreachable = |why: &dyn fmt::Display| NoResponse::Unavailable(format!("cannot reach {self}: {why}"));
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -72,7 +90,7 @@ impl Origin {
         match tokio::time::timeout(CONNECT_TIMEOUT, tls.handshake(stream.into_inner(), &self.0, ALPN_HTTP1)).await {
             Ok(Ok(stream)) => Ok(Connection(Box::new(stream))),
             Ok(Err(error @ ConnectError::UnknownIssuer)) => {
-                Err(NotPassed::Unproven(format!("{self}: {error}: set SSL_CERT_FILE to a file with its CA")))
+                Err(NoResponse::Untrusted(format!("{self}: {error}: set SSL_CERT_FILE to a file with its CA")))
             }
             Ok(Err(error)) => Err(unreachable(&error)),
             Err(_) => Err(unreachable(&"the TLS handshake has timed out")),
@@ -97,9 +115,9 @@ impl fmt::Display for Origin {
 
 impl Connection {
     /// Sends a request and reads its response. Dropping the future closes the connection, as a caller does that gives up.
-    pub(super) async fn send(self, request: &Request) -> Result<Response, NotPassed> {
+    pub(super) async fn send(self, request: Message<'_>) -> Result<Response, NoResponse> {
         let lost = |why: &dyn fmt::Display| {
-            NotPassed::Unavailable(format!("the request may have run, and has no whole response: {why}"))
+            NoResponse::Unavailable(format!("the request may have run, and has no whole response: {why}"))
         };
         match tokio::time::timeout(RESPONSE_TIMEOUT, self.exchange(request)).await {
             Ok(result) => result.map_err(|error| lost(&error)),
@@ -107,12 +125,12 @@ impl Connection {
         }
     }
 
-    async fn exchange(self, request: &Request) -> Result<Response, Box<dyn std::error::Error + Send + Sync>> {
+    async fn exchange(self, request: Message<'_>) -> Result<Response, Box<dyn std::error::Error + Send + Sync>> {
         let mut sent = http::Request::builder()
-            .method(&request.method)
-            .uri(&request.target)
+            .method(request.method)
+            .uri(request.target)
             .body(Full::new(request.body.clone()))?;
-        sent.headers_mut().clone_from(&request.headers);
+        sent.headers_mut().clone_from(request.headers);
         // hyper omits a length of 0, and some servers refuse a POST without one.
         sent.headers_mut().insert(header::CONTENT_LENGTH, request.body.len().into());
         let begun = clock::monotonic();
