@@ -5,7 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Log time: milliseconds since the Unix epoch as a group's log counts them. It never goes back, and its jumps are
-/// limited. It decides when records and lost epochs expire, never how long a lease runs.
+/// limited. It decides when records and lost epochs expire, never how long a lease runs. The times
+/// that people see have this type too, but come from the leader's clock: log time is behind while a jump is not accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogTime(u64);
 

@@ -16,6 +16,7 @@ mod runs;
 mod term_boundaries;
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -113,6 +114,7 @@ struct PeerState {
 pub struct Peers {
     me: Node,
     facts: Facts,
+    recorded_version: AtomicU32,
     tls: PortTls,
     states: RwLock<HashMap<u64, PeerState>>,
     runs: Arc<RunTracker>,
@@ -180,6 +182,7 @@ impl Peers {
         let mismatch_notices = Mutex::new(LogThrottle::new(NOTICE_PERIOD));
         Arc::new(Self {
             me,
+            recorded_version: AtomicU32::new(facts.protocol),
             facts,
             tls,
             states: RwLock::default(),
@@ -188,6 +191,15 @@ impl Peers {
             commit_delay: CommitDelay::default(),
             leader_hints: LeaderHints::default(),
         })
+    }
+
+    /// The cluster's active version, as this node's data directory records it.
+    pub(crate) fn recorded_version(&self) -> ClusterVersion {
+        ClusterVersion(self.recorded_version.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_recorded_version(&self, version: ClusterVersion) {
+        self.recorded_version.store(version.0, Ordering::Relaxed);
     }
 
     /// The runs of this node, and what it has seen of the others.

@@ -400,6 +400,8 @@ pub(crate) struct KeyDetails {
     pub history_dropped: u64,
     /// When the last request began.
     pub began_at: Option<LogTime>,
+    /// That is known to be the real time.
+    pub is_dated: bool,
     /// Why it has no outcome, or has failed.
     pub cause: Option<String>,
     /// Its path and correlation id, not protected.
@@ -426,8 +428,9 @@ impl KeyDetails {
             attempt: shown.map_or(0, |attempt| attempt.number),
             lease_ms: record.active_grant().map_or(record.terms.lease_ms, |holding| holding.lease_ms),
             retention_ms: record.terms.retention_ms,
-            completed_at: record.answer.map(|answer| answer.completed_at),
-            expires_at: record.expires_at(),
+            completed_at: record.answer.map(|answer| answer.dates().0),
+            expires_at: record.expiry_date(),
+            is_dated: record.dated_at().is_some(),
             began_at: record.began_at(),
             cause: record.cause().map(str::to_owned),
             revision: record.revision(),

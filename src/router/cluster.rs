@@ -4,7 +4,7 @@
 //! Changes of all groups are in `membership_changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -41,8 +41,6 @@ pub(crate) struct Cluster {
     /// Weak, since a stopping node waits until its groups are dropped.
     region: OnceLock<Weak<Region>>,
     is_stopping: AtomicBool,
-    /// The active version that is recorded in the data directory.
-    recorded_version: AtomicU32,
     /// Serializes membership changes: each is checked against the result of the previous one.
     change_lock: Mutex<()>,
 }
@@ -149,7 +147,6 @@ impl Cluster {
     #[must_use]
     pub(crate) fn new(peers: Arc<Peers>, made: bool) -> Arc<Self> {
         let (region, stopping, changing) = (OnceLock::new(), AtomicBool::new(false), Mutex::new(()));
-        let recorded_version = AtomicU32::new(peers.facts().protocol);
         Arc::new(Self {
             peers,
             has_raft_state: made,
@@ -157,7 +154,6 @@ impl Cluster {
             started: clock::monotonic(),
             region,
             is_stopping: stopping,
-            recorded_version,
             change_lock: changing,
         })
     }
@@ -210,13 +206,13 @@ impl Cluster {
 
     /// Sets the active version that is recorded in the data directory.
     pub(crate) fn set_recorded_version(&self, version: ClusterVersion) {
-        self.recorded_version.store(version.0, Ordering::Relaxed);
+        self.peers.set_recorded_version(version);
     }
 
     /// The active version that is recorded in the data directory, so that no program that lacks it opens the directory.
     #[must_use]
     pub(crate) fn recorded_version(&self) -> ClusterVersion {
-        ClusterVersion(self.recorded_version.load(Ordering::Relaxed))
+        self.peers.recorded_version()
     }
 
     /// Marks this node as stopping, so that no group is transferred to it.

@@ -193,6 +193,7 @@ fn record(found: KeyDetails) -> v1::Record {
         revision: found.revision,
         delivery: found.delivery.map(delivery),
         acknowledged: found.is_acknowledged,
+        dated: found.is_dated,
         state: key_state(found.state),
         endpoint: found.endpoint.as_str().to_owned(),
         fingerprint_version: found.fingerprint_version,

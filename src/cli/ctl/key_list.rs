@@ -111,6 +111,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
             "began_at_unix_ms": key.began_at_unix_ms,
             "cause": (!key.cause.is_empty()).then_some(&key.cause),
             "kept": key.kept,
+            "dated": key.dated,
         })
     };
     output.print(&text, &json!({ "keys": keys.iter().map(document).collect::<Vec<_>>(), "complete": is_complete }))

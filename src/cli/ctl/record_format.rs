@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::base::humanize;
 use crate::cli::output;
+use crate::serving::api::queries::UNDATED;
 
 /// Maximum bytes of a body in the output for people. `--output json` has the whole body.
 const SHOWN_BODY_BYTES: usize = 512;
@@ -74,6 +75,9 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
             rows.push((name, output::rfc3339(at_unix_ms)));
         }
     }
+    if !record.dated && !record.cause.is_empty() {
+        rows.push(("note", UNDATED.to_owned()));
+    }
     if let Some(envelope) = &record.envelope {
         rows.push(("status", envelope.status.to_string()));
         rows.extend(envelope.headers.iter().map(|header| {
@@ -86,7 +90,7 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
     lines + &record.envelope.as_ref().map(|envelope| body_text(&envelope.body)).unwrap_or_default()
 }
 
-/// When the lease of a key in progress ends, by log time. A new leader starts it again, so it can end later.
+/// When the lease of a key in progress ends. A new leader starts it again, so it can end later.
 pub(super) fn lease_end_unix_ms(record: &v1::Record) -> Option<u64> {
     let start = last_event_unix_ms(record, &["granted", "claimed", "extended"])?;
     (record.state() == v1::KeyState::Held).then(|| start.saturating_add(record.lease_ms.into()))

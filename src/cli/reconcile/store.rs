@@ -159,7 +159,7 @@ impl Store {
             has_failed: record.envelope.as_ref().is_some_and(|envelope| envelope.status >= 400),
             has_checkpoint: record.checkpoint.is_some(),
             lifetime: lifetime(&record)
-                .filter(|_| is_presumed || found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
+                .filter(|_| is_presumed || record.dated && found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
             endpoint: record.endpoint,
         })
     }

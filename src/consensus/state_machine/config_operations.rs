@@ -6,8 +6,9 @@ use crate::consensus::state_machine::StateMachine;
 use crate::rules::cluster_config::audit::{AuditAction, AuditEntry};
 use crate::rules::cluster_config::protection::{KeyringChange, ProtectionChange};
 use crate::rules::cluster_config::{
-    ConfigChange, ConfigCommand, ConfigDecision, ConfigReply, ConfigWrite, Signature, decide,
+    ConfigChange, ConfigCommand, ConfigDecision, ConfigReply, ConfigWrite, Signature,
 };
+use crate::rules::cluster_config::decide::decide_dated;
 use crate::rules::traffic::{self, Report};
 use crate::storage::store::{StoreError, StoredRow};
 
@@ -21,7 +22,7 @@ impl StateMachine {
             return ConfigReply::Refused { why: "the cluster key was changed at the same time: retry".to_owned() };
         }
         let ConfigDecision { reply, state, writes, audit } =
-            decide(&self.state.cluster_config, command, self.state.log_time);
+            decide_dated(&self.state.cluster_config, command, self.state.log_time, self.date());
         if let Some(next) = state {
             self.unwritten.batch.put_config(&next, &writes);
             self.state.cluster_config = Arc::new(next);
@@ -66,7 +67,7 @@ impl StateMachine {
         let Some(signature) = signature.cloned() else { return };
         let sequence = self.state.next_audit.max(1);
         self.state.next_audit = sequence.saturating_add(1);
-        let at = self.state.log_time;
+        let at = self.date();
         self.unwritten.batch.put_audit(&AuditEntry { sequence, at, signature, action, target, detail });
     }
 }

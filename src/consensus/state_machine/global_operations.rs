@@ -19,7 +19,7 @@ impl StateMachine {
         operation: &GlobalOperation,
         received_at: Monotonic,
     ) -> Result<GlobalReply, StoreError> {
-        let context = GlobalContext { now: self.state.log_time, limits: DecisionLimits::STANDARD };
+        let context = GlobalContext { now: self.state.log_time, clock: self.clock, limits: DecisionLimits::STANDARD };
         let rows = if let GlobalCommand::Sweep(sweep) = &operation.command {
             self.store.global_for_sweep(&sweep.keys)?
         } else {

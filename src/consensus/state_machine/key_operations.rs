@@ -41,7 +41,7 @@ impl StateMachine {
         }
         let commit = self.state.home(home).next_commit(command.epoch);
         let (open_epoch, next_position) = commit.map_or((None, 0), |(epoch, position)| (Some(epoch), position));
-        let context = KeyContext { open_epoch, next_position, now, key: facts, horizon_ms };
+        let context = KeyContext { open_epoch, next_position, now, clock: self.clock, key: facts, horizon_ms };
         if record.is_some_and(|record| meets_other_home(operation, record, next_position)) {
             return Ok(OperationReply::Key(KeyReply::Raced));
         }
@@ -56,7 +56,7 @@ impl StateMachine {
             next.set_home(home, *homing, command.epoch);
             let mutation = |position| {
                 let commit = CommitPosition { epoch: command.epoch, position, region: self.region.clone() };
-                StreamChange::Key(Box::new(outbox::mutation_for(key, record, &next, &commit, now)))
+                StreamChange::Key(Box::new(outbox::mutation_for(key, record, &next, &commit, &context)))
             };
             // Only commands of an open epoch change a record.
             self.state.home_mut(home).append(home, command.epoch, mutation, &mut self.unwritten.batch);
@@ -93,7 +93,7 @@ impl StateMachine {
         let Some((_, next_position)) = commit else { return Ok(OperationReply::Done) };
         let known = self.record_cache.read(key, &self.store)?;
         let (now, facts) = (self.state.log_time, key_facts(key));
-        let context = KeyContext { open_epoch: Some(*epoch), next_position, now, key: facts, horizon_ms: None };
+        let context = KeyContext { open_epoch: Some(*epoch), next_position, now, clock: self.clock, key: facts, horizon_ms: None };
         let record = known.as_deref().map(|(record, _)| record);
         if record.is_some_and(|record| record.is_of_other_home(home)) {
             return Ok(OperationReply::Done);
@@ -118,7 +118,7 @@ impl StateMachine {
         let size = self.unwritten.batch.put_record(key, before.map(|(record, _)| record), &next);
         let state = next.state();
         if state != RecordState::InProgress && before.is_none_or(|(record, _)| record.state() != state) {
-            self.reader.feed().push((self.unwritten.entry_index, self.state.log_time), key, &next);
+            self.reader.feed().push((self.unwritten.entry_index, self.date()), key, &next);
         }
         let attempt = AttemptEvent::of(before.map(|(record, _)| record), &next);
         let change = ChangedKey { key: key.clone(), active_grant: next.active_grant(), attempt };

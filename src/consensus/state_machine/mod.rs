@@ -98,6 +98,8 @@ pub enum OperationReply {
 pub(crate) struct StateMachine {
     store: GroupStore,
     state: GroupState,
+    /// The leader's clock in the entry that is being applied, if that is dated.
+    clock: Option<LogTime>,
     reader: Arc<StateReader>,
     unwritten: Unwritten,
     record_cache: RecordCache,
@@ -130,7 +132,7 @@ impl StateMachine {
         let reader = Arc::new(StateReader::open(store.clone())?);
         let state = GroupState::clone(&reader.state());
         let (unwritten, record_cache) = (Unwritten::default(), RecordCache::default());
-        Ok(Self { store, state, reader, unwritten, record_cache, hooks, region })
+        Ok(Self { store, state, clock: None, reader, unwritten, record_cache, hooks, region })
     }
 
     /// The state with all applied entries, written or not.
@@ -160,6 +162,7 @@ impl StateMachine {
         self.unwritten.entry_index = position.index;
         self.unwritten.started_at.get_or_insert_with(clock::monotonic);
         self.unwritten.operations = self.unwritten.operations.saturating_add(batch.operations.len());
+        self.clock = batch.is_dated.then_some(LogTime::from_unix_ms(batch.clock_unix_ms));
         let is_accepted = batch.clock_unix_ms <= self.state.accepted_clock_unix_ms;
         let advanced = advance(self.state.log_time, batch.clock_unix_ms, self.state.clock_lead_ms, is_accepted);
         (self.state.log_time, self.state.clock_held) = (advanced.to, advanced.is_clock_ahead);
@@ -193,6 +196,11 @@ impl StateMachine {
                 Some(Arc::new(pb::StoredMembership { log_id: Some(position), membership: members }));
         }
         self.set_applied(position)
+    }
+
+    /// The time of the entry that is being applied, for people.
+    fn date(&self) -> LogTime {
+        self.clock.unwrap_or(self.state.log_time)
     }
 
     fn set_applied(&mut self, position: pb::LogId) -> Result<(), StoreError> {

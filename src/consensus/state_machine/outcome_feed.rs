@@ -164,6 +164,8 @@ impl OutcomeFeed {
                     has_delivery: false,
                     expires_at: None,
                     began_at: LogTime::default(),
+                    is_dated: false,
+                    has_failed: false,
                     cause: None,
                     revision: None,
                 });

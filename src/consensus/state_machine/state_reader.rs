@@ -160,7 +160,7 @@ impl StateReader {
             (Some(_), _) | (None, None) => None,
         };
         let (open_epoch, now) = (Some(command.epoch), self.state().log_time);
-        let context = KeyContext { open_epoch, next_position: 0, now, key: facts, horizon_ms };
+        let context = KeyContext { open_epoch, next_position: 0, now, clock: None, key: facts, horizon_ms };
         let decision = decide(record, command, &context);
         Ok(decision.record.is_none().then_some(decision.reply))
     }

@@ -43,7 +43,7 @@ impl LeaderCall<'_> {
         };
         Ok(record.and_then(|record| {
             let fingerprint = record.last()?.fingerprint.clone();
-            let at = partition.group.state().log_time;
+            let at = partition.date();
             Some(Intent { fingerprint, endpoint: record.endpoint, terms: record.terms, at })
         }))
     }

@@ -115,12 +115,8 @@ impl Partition {
         key: &RecordKey,
         answer: &StoredAnswer,
     ) -> Result<Option<ReserveOutcome>, Failure> {
-        let replay = |envelope| Replay {
-            envelope,
-            completed_at: answer.completed_at,
-            expires_at: answer.expires_at,
-            fencing: answer.token,
-        };
+        let (completed_at, expires_at) = answer.dates();
+        let replay = |envelope| Replay { envelope, completed_at, expires_at, fencing: answer.token };
         Ok(self.envelope(key, answer)?.map(|envelope| ReserveOutcome::Replay(Box::new(replay(envelope)))))
     }
 

@@ -322,7 +322,7 @@ impl<'a> ReserveRun<'a> {
             fingerprint: Fingerprint { owner: self.stored_owner(), ..self.call.fingerprint.clone() },
             endpoint: self.call.endpoint.clone(),
             terms: self.terms.policy.terms,
-            at: self.partition.group.state().log_time,
+            at: self.partition.date(),
         });
         let result = served.ask_for_votes(&self.call.key, intent, self.until).await?;
         Ok(Continue(Finding::Voted(result)))

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{Epoch, HomeId, PartitionCount, PartitionId, RecordKey};
+use crate::base::time::LogTime;
 use crate::consensus::raft::Group;
 use crate::consensus::state_machine::OperationReply;
 use crate::region::admission::fair_share::FairSemaphore;
@@ -79,6 +80,11 @@ impl Partition {
     /// Number of keys in progress. 0 while this node does not serve the partition.
     pub(crate) fn keys_in_progress(&self) -> usize {
         self.slot.leader().map_or(0, |leader| leader.grant_leases.running_count())
+    }
+
+    /// The real time for a command. Log time may be behind it.
+    pub(crate) fn date(&self) -> LogTime {
+        self.group.state().log_time.max(LogTime::from_unix_ms(clock::wall_unix_ms()))
     }
 
     /// Home, partition, epoch, position and leader, as this node knows them now.

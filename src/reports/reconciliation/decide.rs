@@ -71,7 +71,7 @@ pub(crate) struct Listed {
     pub is_completed: bool,
     /// Whether it is released.
     pub is_released: bool,
-    /// Log time of its last change.
+    /// The time of its last change.
     pub changed_ms: u64,
 }
 
@@ -114,7 +114,7 @@ impl Coverage {
         }
         let complete = self.complete.ok_or("the file declares no complete period")?;
         let margin = self.margin.ok_or("no --margin for late settlement is set")?;
-        let lifetime = record.lifetime.ok_or("its history may lack an attempt")?;
+        let lifetime = record.lifetime.ok_or("its history may lack an attempt, or its real time")?;
         let needed = Period {
             from_ms: lifetime.from_ms.saturating_sub(margin.ms().min(limits::TARGET_CLOCK_SKEW_MS)),
             to_ms: lifetime.to_ms.saturating_add(margin.ms()),

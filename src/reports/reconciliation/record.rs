@@ -42,7 +42,7 @@ pub(crate) struct KeyRecord {
     pub has_failed: bool,
     /// Whether it has a checkpoint.
     pub has_checkpoint: bool,
-    /// From its first grant to its last change. `None` if its history lacks a grant, or may lack one.
+    /// From its first grant to its last change. `None` if its history may lack a grant, or has only log time.
     pub lifetime: Option<Period>,
 }
 

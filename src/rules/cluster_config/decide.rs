@@ -125,11 +125,16 @@ impl ConfigDecision {
 /// Decides a command, with the same result on every replica.
 #[must_use]
 pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> ConfigDecision {
+    decide_dated(state, command, now, now)
+}
+
+/// Like [`decide`]. New revisions and tenants show the time `date`.
+pub(crate) fn decide_dated(state: &ClusterConfig, command: &ConfigCommand, now: LogTime, date: LogTime) -> ConfigDecision {
     match &command.kind {
         ConfigChange::SetPolicies { expected, sources, policies } => {
-            set_policies(state, command, *expected, &NewPolicies { sources, policies }, now)
+            set_policies(state, command, *expected, &NewPolicies { sources, policies }, (now, date))
         }
-        ConfigChange::CreateTenant { name, home, limits } => create_tenant(state, name, home.as_ref(), *limits, now),
+        ConfigChange::CreateTenant { name, home, limits } => create_tenant(state, name, home.as_ref(), *limits, date),
         ConfigChange::ChangeTenant { name, closed, limits } => change_tenant(state, name, *closed, limits),
         ConfigChange::MoveTenant { name, part } => move_tenant(state, name, part),
         ConfigChange::ChangeRegion { name, change, made } => change_region(state, name, change, made),
@@ -165,7 +170,7 @@ fn set_policies(
     command: &ConfigCommand,
     expected: u32,
     files: &NewPolicies<'_>,
-    now: LogTime,
+    (now, date): (LogTime, LogTime),
 ) -> ConfigDecision {
     let current = state.revision();
     let before = state.policies();
@@ -194,7 +199,7 @@ fn set_policies(
     };
     let detail = describe_policy_changes(&before, &after);
     let signature = command.signature.clone();
-    next.revisions.insert(revision, Arc::new(Revision { created_at: now, signature, policies: after }));
+    next.revisions.insert(revision, Arc::new(Revision { created_at: date.max(now), signature, policies: after }));
     next.sources = files.sources.into();
     writes.push(ConfigWrite::Revision(revision));
     remove_old_revisions(&mut next, now, &mut writes);

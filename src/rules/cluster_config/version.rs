@@ -43,6 +43,11 @@ impl ClusterVersion {
         self.0 >= 17
     }
 
+    /// Whether every node dates events by the leader's clock, and not by log time.
+    pub(crate) const fn has_dates(self) -> bool {
+        self.0 >= 18
+    }
+
     /// Whether every node stores the delivery of a webhook, and the worker of an attempt.
     pub(crate) const fn keeps_work(self) -> bool {
         self.0 >= 18

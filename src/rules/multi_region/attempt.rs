@@ -94,6 +94,8 @@ pub struct Completion {
     pub late: bool,
     /// Time of the completion, in the region's log time.
     pub completed_at: LogTime,
+    /// How far that was behind the real time, in milliseconds.
+    pub lag_ms: u64,
 }
 
 /// The phase of a grant. The merge keeps the later one.

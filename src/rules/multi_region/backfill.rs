@@ -20,9 +20,9 @@ use crate::rules::reservation::record::{self, Record};
 #[must_use]
 pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, region: &RegionName) -> Vec<KeyChange> {
     let commit = CommitPosition { epoch: alone, position: 0, region: region.clone() };
-    let completed_at = record.answer.map(|answer| answer.completed_at).unwrap_or_default();
+    let (completed_at, lag_ms) = record.answer.map(|answer| (answer.completed_at, answer.lag_ms)).unwrap_or_default();
     let reported = |envelope: Digest, late| {
-        ReplicatedPhase::Completed(vec![Completion { envelope, commit: commit.clone(), late, completed_at }])
+        ReplicatedPhase::Completed(vec![Completion { envelope, commit: commit.clone(), late, completed_at, lag_ms }])
     };
     let replicated = |attempt: &record::Attempt, phase| ReplicatedAttempt {
         token: GrantName::new(attempt.token, region),

@@ -44,7 +44,7 @@ fn take_task<R: RowReader>(
         TaskState::Closed { .. } => return Ok(Err(TaskRefusal::Closed)),
         TaskState::Withdrawn { why, .. } => return Ok(Err(TaskRefusal::Withdrawn { why: *why })),
     }
-    let state = TaskState::Acknowledged { worker: request.worker.clone(), at: draft.context.now };
+    let state = TaskState::Acknowledged { worker: request.worker.clone(), at: draft.context.date() };
     let event = ConflictEvent::Acknowledged { worker: request.worker.clone() };
     update_task(draft, id, Task { state, ..task }, event)?;
     Ok(Ok(()))
@@ -76,7 +76,7 @@ pub(super) fn close<R: RowReader>(
     if verdict == TaskVerdict::Compensated {
         mark_compensated(draft, id, &task.key)?;
     }
-    let state = TaskState::Closed { verdict, signature: signature.clone(), at: draft.context.now };
+    let state = TaskState::Closed { verdict, signature: signature.clone(), at: draft.context.date() };
     update_task(draft, id, Task { state, ..task }, ConflictEvent::Closed(verdict))?;
     Ok(GlobalReply::Closed)
 }

@@ -317,7 +317,7 @@ fn open_task<R: RowReader>(
         }
         Some(_) | None => TaskState::Open,
     };
-    let found_at = known.map_or(draft.context.now, |task| task.found_at);
+    let found_at = known.map_or(draft.context.date(), |task| task.found_at);
     let task = Task { key: key.clone(), subject: conflict.subject.clone(), found_at, state };
     draft.put_task(conflict.task, Some(task));
     draft.append_entry(key, conflict, event)
@@ -345,7 +345,7 @@ fn withdraw_task<R: RowReader>(
     if let Some(mut task) = draft.task(conflict.task)?
         && task.state.is_open()
     {
-        task.state = TaskState::Withdrawn { why, at: draft.context.now };
+        task.state = TaskState::Withdrawn { why, at: draft.context.date() };
         draft.put_task(conflict.task, Some(task));
     }
     draft.append_entry(key, conflict, ConflictEvent::Withdrawn(why))

@@ -240,6 +240,7 @@ fn as_regional_record(
         token: token.fencing,
         envelope: completion.envelope,
         completed_at: completion.completed_at,
+        lag_ms: completion.lag_ms,
         expires_at: merged.expires_at(key_time_ms).unwrap_or_else(|| kept.plus_ms(terms.retention_ms)),
     };
     let executed = Attempt {

@@ -230,7 +230,7 @@ impl MergedRecord {
         let is_held = self.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed)
             && self.attempts.iter().all(|attempt| !attempt.is_in_progress() && attempt.completions().is_empty())
             && self.terms()?.on_lapse == OnLapse::Hold;
-        is_held.then(|| self.story.as_ref().map_or(self.changed_at, |story| story.began_at))
+        is_held.then(|| self.story.as_ref().map_or(self.changed_at, |story| story.date()))
     }
 
     /// All completions with their grants.
@@ -474,7 +474,7 @@ fn best_per_envelope(mut all: Vec<Completion>) -> Vec<Completion> {
 /// Orders completions: the greater one is the better answer. Two commits of one grant and envelope are never equal.
 fn compare_completions(one: &Completion, other: &Completion) -> Ordering {
     let rank = |of: &Completion| {
-        let Completion { envelope, commit, late, completed_at } = of;
+        let Completion { envelope, commit, late, completed_at, lag_ms } = of;
         (
             !*late,
             commit.epoch,
@@ -482,6 +482,7 @@ fn compare_completions(one: &Completion, other: &Completion) -> Ordering {
             Reverse(commit.region.clone()),
             Reverse(*envelope),
             *completed_at,
+            *lag_ms,
         )
     };
     rank(one).cmp(&rank(other))

@@ -3,23 +3,23 @@
 //! A mutation holds state, not a command: the new state of every grant that a decision made or changed. Released grants
 //! that a region's record later drops are not mentioned again: the mutation that released them was.
 
+use crate::rules::reservation::command::KeyContext;
 use crate::base::ids::{Digest, RecordKey};
-use crate::base::time::LogTime;
 use crate::rules::multi_region::attempt::{
     CheckpointUpdate, CommitPosition, Completion, GrantName, ReplicatedAttempt, ReplicatedPhase,
 };
 use crate::rules::multi_region::command::KeyChange;
 use crate::rules::reservation::record::{self, GrantTerms, Record};
 
-/// The mutation for a decision that changed a key's record. `commit` is its position in the stream of its epoch, `now`
-/// is the region's log time. Every such decision takes a position, so the mutation is never empty.
+/// The mutation for a decision that changed a key's record. `commit` is its position in the stream of its epoch.
+/// Every such decision takes a position, so the mutation is never empty.
 #[must_use]
 pub fn mutation_for(
     key: &RecordKey,
     before: Option<&Record>,
     after: &Record,
     commit: &CommitPosition,
-    now: LogTime,
+    context: &KeyContext,
 ) -> KeyChange {
     let was = |attempt: &record::Attempt| {
         before.and_then(|before| before.attempts.iter().find(|known| known.token == attempt.token))
@@ -46,7 +46,8 @@ pub fn mutation_for(
                 envelope,
                 commit: commit.clone(),
                 late: answered,
-                completed_at: now,
+                completed_at: context.now,
+                lag_ms: context.lag_ms(),
             }),
         })
         .collect();
@@ -104,6 +105,7 @@ pub(super) fn effective_terms(record: &Record) -> GrantTerms {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::time::LogTime;
     use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, IdempotencyKey, RegionName, TenantId};
     use crate::rules::reservation::command::{
         CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyFacts, KeyVerdict, Reserve,
@@ -161,7 +163,7 @@ mod tests {
         let context = KeyContext { open_epoch, next_position: position, now, key: facts, horizon_ms: None };
         let decision = decide(before, &KeyCommand { epoch: Epoch::FIRST, kind }, &context);
         let after = decision.record.unwrap();
-        let change = mutation_for(&key, before, &after, &commit(position), now);
+        let change = mutation_for(&key, before, &after, &commit(position), &context);
         assert!(change.checkpoint_update.is_some() || !change.attempts.is_empty(), "a mutation is never empty");
         (after, change)
     }

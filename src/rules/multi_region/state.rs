@@ -458,8 +458,17 @@ impl DecisionLimits {
 pub struct GlobalContext {
     /// Global log time.
     pub now: LogTime,
+    /// The leader's clock, if the entry is dated.
+    pub clock: Option<LogTime>,
     /// The limits.
     pub limits: DecisionLimits,
+}
+
+impl GlobalContext {
+    /// The time of the entry for people.
+    pub(crate) fn date(&self) -> LogTime {
+        self.clock.unwrap_or(self.now)
+    }
 }
 
 #[cfg(test)]

@@ -221,7 +221,7 @@ impl<'a, R: RowReader> WriteSet<'a, R> {
         let group = self.group()?;
         let sequence = group.ledger_next;
         let (task, subject) = (conflict.task, conflict.subject.clone());
-        let entry = LedgerEntry { sequence, at: self.context.now, key: key.clone(), task, subject, event };
+        let entry = LedgerEntry { sequence, at: self.context.date(), key: key.clone(), task, subject, event };
         self.entries.put(sequence, Some(entry));
         self.put_group(GroupRow { ledger_next: sequence.saturating_add(1), ..group });
         Ok(())

@@ -69,7 +69,7 @@ pub(crate) fn with_history(mut answered: Record, own: Option<Record>) -> Record 
         answered.history_dropped = own.history_dropped;
     }
     let kind = if answer.token.is_presumed() { EventKind::Resolved } else { EventKind::Completed };
-    answered.add_event(answer.completed_at, kind, answer.token, "in another region; retries get this response");
+    answered.add_event(answer.dates().0, kind, answer.token, "in another region; retries get this response");
     answered.history.sort_by_key(|event| event.at);
     answered
 }

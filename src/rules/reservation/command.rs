@@ -204,8 +204,22 @@ pub struct KeyContext {
     pub next_position: u64,
     /// Log time.
     pub now: LogTime,
+    /// The leader's clock, if the entry is dated. It decides no grant and no expiry.
+    pub clock: Option<LogTime>,
     /// Facts that the key itself contains.
     pub key: KeyFacts,
     /// The horizon of the endpoint, in milliseconds since the Unix epoch.
     pub horizon_ms: Option<u64>,
+}
+
+impl KeyContext {
+    /// The time of the entry for people. Log time is behind it while a jump of the clock is not accepted.
+    pub(crate) fn date(&self) -> LogTime {
+        self.clock.unwrap_or(self.now)
+    }
+
+    /// How far log time is behind that, in milliseconds.
+    pub(crate) fn lag_ms(&self) -> u64 {
+        self.date().unix_ms().saturating_sub(self.now.unix_ms())
+    }
 }

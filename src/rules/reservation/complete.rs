@@ -49,15 +49,15 @@ pub(super) fn complete(record: Option<&Record>, complete: &Complete, context: &K
     next.set_position(context);
     let retention_ms = next.terms.retention_ms.max(complete.retention_ms.unwrap_or_default());
     let (recorded, expires_at) = if is_late {
-        next.add_event(context.now, EventKind::Late, complete.token, &short_digest(&complete.envelope));
+        next.add_event(context.date(), EventKind::Late, complete.token, &short_digest(&complete.envelope));
         let known = next.expires_at().filter(|_| next.is_answered());
         (CompletionResult::Late, known.unwrap_or_else(|| mark_answered_elsewhere(&mut next, retention_ms, context)))
     } else {
-        next.add_event(context.now, EventKind::Completed, complete.token, "");
+        next.add_event(context.date(), EventKind::Completed, complete.token, "");
         let expires_at = set_answer(&mut next, complete.token, complete.envelope, retention_ms, context);
         next.story = complete.failure.clone().map(|cause| {
             let (began_at, ending) = (next.began_at().unwrap_or(context.now), Ending::Failure(complete.envelope));
-            Box::new(Story { began_at, cause, ending, ..Story::default() })
+            Box::new(Story { began_at, dated_at: next.dated_at(), cause, ending, ..Story::default() })
         });
         (CompletionResult::Answer, expires_at)
     };
@@ -97,7 +97,7 @@ pub(super) fn set_answer(
     context: &KeyContext,
 ) -> LogTime {
     let expires_at = expiry(retention_past_leases(record, retention_ms), context);
-    record.answer = Some(StoredAnswer { token, envelope, completed_at: context.now, expires_at });
+    record.answer = Some(StoredAnswer { token, envelope, completed_at: context.now, lag_ms: context.lag_ms(), expires_at });
     record.idle_expires_at = None;
     expires_at
 }
@@ -149,7 +149,7 @@ fn adopt(record: &mut Record, complete: &Complete, context: &KeyContext) {
             phase: Phase::Lapsed,
         },
     );
-    record.add_event(context.now, EventKind::Adopted, complete.token, "");
+    record.add_event(context.date(), EventKind::Adopted, complete.token, "");
 }
 
 /// The first 8 bytes of a digest, in hexadecimal: enough to identify one of a key's few envelopes.

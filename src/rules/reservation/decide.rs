@@ -237,9 +237,9 @@ fn grant(record: Option<&Record>, reserve: &Reserve, context: &KeyContext) -> Ke
     };
     next.endpoint = reserve.endpoint.clone();
     next.terms = record.map_or(reserve.terms, |record| reserve.terms.at_least(record.terms));
-    let (began_at, worker) = (context.now, reserve.worker);
+    let (began_at, dated_at, worker) = (context.now, context.clock, reserve.worker);
     next.story =
-        reserve.request.clone().map(|request| Box::new(Story { began_at, request, worker, ..Story::default() }));
+        reserve.request.clone().map(|request| Box::new(Story { began_at, dated_at, request, worker, ..Story::default() }));
     let granted = add_attempt(&mut next, attempt, EventKind::Granted, "", context);
     KeyDecision::changed(KeyReply::Granted(Box::new(granted)), next)
 }
@@ -286,7 +286,7 @@ pub(super) fn add_attempt(
     });
     record.idle_expires_at = None;
     record.set_position(context);
-    record.add_event(context.now, event, attempt.token, detail);
+    record.add_event(context.date(), event, attempt.token, detail);
     record.attempts.push(attempt);
     granted
 }

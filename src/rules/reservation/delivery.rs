@@ -84,9 +84,9 @@ pub(super) fn keep(record: Option<&Record>, keep: &Keep, context: &KeyContext) -
         return unchanged(Keeping::NotKept);
     }
     let (state, known) = (record.state(), record.delivery.as_deref());
-    let began_at = record.began_at().unwrap_or(context.now);
+    let began_at = record.began_at().unwrap_or(context.date());
     let is_held = state == RecordState::OutcomeUnknown;
-    let is_due = is_held && began_at.plus_ms(limits::ACKNOWLEDGE_AFTER_MS) <= context.now;
+    let is_due = is_held && began_at.plus_ms(limits::ACKNOWLEDGE_AFTER_MS) <= context.date();
     match known {
         None if state.is_free() && !keep.is_signed => return unchanged(Keeping::NotKept),
         Some(known) if known.is_acknowledged && is_held && (keep.is_signed || known.body == keep.delivery.body) => {
@@ -100,6 +100,6 @@ pub(super) fn keep(record: Option<&Record>, keep: &Keep, context: &KeyContext) -
     next.delivery = Some(Box::new(KeptDelivery { since, is_acknowledged: is_due, ..keep.delivery.clone() }));
     next.idle_expires_at = None;
     next.set_position(context);
-    next.add_event(context.now, EventKind::Kept, current.token, if is_due { "acknowledged" } else { "" });
+    next.add_event(context.date(), EventKind::Kept, current.token, if is_due { "acknowledged" } else { "" });
     KeyDecision::changed(KeyReply::Kept(if is_due { Keeping::Acknowledged } else { Keeping::Kept }), next)
 }

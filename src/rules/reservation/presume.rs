@@ -87,7 +87,7 @@ pub(super) fn presume(record: Option<&Record>, presume: &Presume, context: &KeyC
     }
     next.terms = intent.terms.at_least(next.terms);
     // Workers and reconciliations take the first event for the time from which the key can have had an effect.
-    let at = if next.history.is_empty() { intent.at.min(context.now) } else { context.now };
+    let at = if next.history.is_empty() { intent.at.min(context.date()) } else { context.date() };
     next.add_event(at, EventKind::Presumed, token, "");
     next.set_position(context);
     set_idle_expiry(&mut next, context);

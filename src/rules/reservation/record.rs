@@ -138,8 +138,17 @@ pub struct StoredAnswer {
     pub envelope: Digest,
     /// Log time of the completion.
     pub completed_at: LogTime,
+    /// How far that was behind the real time, in milliseconds.
+    pub lag_ms: u64,
     /// When the record may be removed.
     pub expires_at: LogTime,
+}
+
+impl StoredAnswer {
+    /// The real times of the completion and of the earliest removal. Skipped time counts toward no retention.
+    pub(crate) const fn dates(&self) -> (LogTime, LogTime) {
+        (self.completed_at.plus_ms(self.lag_ms), self.expires_at.plus_ms(self.lag_ms))
+    }
 }
 
 /// The kinds of events in a key's history.
@@ -456,6 +465,11 @@ impl Record {
         self.answer.map(|answer| answer.expires_at).or(self.idle_expires_at)
     }
 
+    /// The earliest real time at which that may be.
+    pub(crate) fn expiry_date(&self) -> Option<LogTime> {
+        self.answer.map(|answer| answer.dates().1).or(self.idle_expires_at)
+    }
+
     /// The digests of all stored envelopes of the key.
     pub fn envelopes(&self) -> impl Iterator<Item = Digest> {
         self.attempts
@@ -473,7 +487,12 @@ impl Record {
     pub(crate) fn began_at(&self) -> Option<LogTime> {
         let is_start = |event: &&HistoryEvent| event.kind == EventKind::Granted;
         let by_history = || self.history.iter().rfind(is_start).or(self.history.first()).map(|event| event.at);
-        self.story.as_ref().map(|story| story.began_at).or_else(by_history)
+        self.story.as_ref().map(|story| story.date()).or_else(by_history)
+    }
+
+    /// The same, if it is known to be the real time. Only then may it decide whether the key is released.
+    pub(crate) fn dated_at(&self) -> Option<LogTime> {
+        self.story.as_ref()?.dated_at
     }
 
     /// Why the last attempt has no outcome, or has failed. `None` if it has neither lapsed nor reported a cause.

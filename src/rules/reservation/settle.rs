@@ -72,7 +72,7 @@ pub(super) fn release(record: Option<&Record>, token: FencingToken, context: &Ke
 fn release_grant(record: &Record, token: FencingToken, event: EventKind, context: &KeyContext) -> Record {
     let mut next = record.clone();
     set_phase(&mut next, token, Phase::Released, context);
-    next.add_event(context.now, event, token, "");
+    next.add_event(context.date(), event, token, "");
     set_idle_expiry(&mut next, context);
     next
 }
@@ -105,7 +105,7 @@ pub(super) fn extend(
         let began_at = next.began_at().unwrap_or(context.now);
         next.story.get_or_insert_with(|| Box::new(Story { began_at, ..Story::default() })).cause = cause.into();
     }
-    next.add_event(context.now, EventKind::Extended, token, cause.unwrap_or_default());
+    next.add_event(context.date(), EventKind::Extended, token, cause.unwrap_or_default());
     KeyDecision::changed(KeyReply::Extended { lease_ms }, next)
 }
 
@@ -124,7 +124,7 @@ pub(super) fn checkpoint(
     if next.checkpoint.as_ref().is_some_and(|stored| checkpoint.precedes(stored)) {
         return KeyDecision::unchanged(KeyReply::Checkpointed);
     }
-    next.add_event(context.now, EventKind::Checkpointed, token, &checkpoint.name);
+    next.add_event(context.date(), EventKind::Checkpointed, token, &checkpoint.name);
     next.set_checkpoint(Some(checkpoint.clone()), context);
     next.set_position(context);
     KeyDecision::changed(KeyReply::Checkpointed, next)
@@ -230,7 +230,7 @@ pub(super) fn record_verdict(
             set_idle_expiry(&mut next, context);
         }
     }
-    next.add_event(context.now, EventKind::Resolved, token, &detail);
+    next.add_event(context.date(), EventKind::Resolved, token, &detail);
     let envelope: Option<Digest> = next.answer.map(|answer| answer.envelope);
     KeyDecision { reply: KeyReply::Resolved(next.state()), record: Some(next), envelope }
 }
@@ -247,7 +247,7 @@ pub(super) fn lapse(
     };
     let mut next = record.clone();
     set_phase(&mut next, token, Phase::Lapsed, context);
-    next.add_event(context.now, EventKind::Lapsed, token, "");
+    next.add_event(context.date(), EventKind::Lapsed, token, "");
     set_idle_expiry(&mut next, context);
     KeyDecision::changed(KeyReply::Lapsed, next)
 }

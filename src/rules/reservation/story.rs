@@ -15,8 +15,10 @@ const DISCONNECT: &str = "disconnect";
 /// The story of a key's last request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Story {
-    /// Log time of the request's last grant.
+    /// Log time of the request's last grant, by which an erasure covers it.
     pub began_at: LogTime,
+    /// The real time of that grant. From version 18 of the cluster.
+    pub dated_at: Option<LogTime>,
     /// Why the attempt ended without an outcome: a word such as `exception`, and an optional detail after a blank.
     /// Empty if the service has reported none.
     pub cause: Box<str>,
@@ -66,6 +68,11 @@ impl RequestDetails {
 }
 
 impl Story {
+    /// When the request began, for people.
+    pub(crate) fn date(&self) -> LogTime {
+        self.dated_at.unwrap_or(self.began_at)
+    }
+
     /// Whether the story still describes a key with this answer. `is_open`: a request of the key may have run, at least
     /// in part, or is running.
     pub(crate) fn fits(&self, answer: Option<Digest>, is_open: bool) -> bool {

@@ -18,7 +18,7 @@ pub(crate) struct KeySummary {
     pub token: FencingToken,
     /// The number of that attempt.
     pub attempt: u32,
-    /// Log time of the last change.
+    /// The time of the last change.
     pub changed_at: LogTime,
     /// The name of the last checkpoint.
     pub checkpoint_name: Option<String>,
@@ -26,6 +26,10 @@ pub(crate) struct KeySummary {
     pub expires_at: Option<LogTime>,
     /// When its last request began.
     pub began_at: LogTime,
+    /// That is known to be the real time.
+    pub is_dated: bool,
+    /// Whether its answer is a stored failure.
+    pub has_failed: bool,
     /// Why that has no outcome, or has failed.
     pub cause: Option<String>,
     /// See [`Record::revision`].
@@ -40,15 +44,19 @@ impl KeySummary {
     #[must_use]
     pub(crate) fn of(key: &str, record: &Record, replicated_at: LogTime) -> Option<Self> {
         let attempt = record.deciding_attempt()?;
+        let completed_at = record.answer.map(|answer| answer.dates().0);
+        let changes = [record.history.last().map(|event| event.at), record.dated_at(), completed_at];
         Some(Self {
             key: key.to_owned(),
             state: record.state(),
             endpoint: record.endpoint.as_str().to_owned(),
             token: attempt.token,
             attempt: attempt.number,
-            changed_at: record.history.last().map_or(replicated_at, |event| event.at.max(replicated_at)),
+            changed_at: changes.into_iter().flatten().fold(replicated_at, LogTime::max),
             checkpoint_name: record.checkpoint.as_ref().map(|checkpoint| checkpoint.name.to_string()),
-            expires_at: record.expires_at(),
+            expires_at: record.expiry_date(),
+            is_dated: record.dated_at().is_some(),
+            has_failed: record.has_failed(),
             began_at: record.began_at().unwrap_or(replicated_at),
             cause: record.cause().map(str::to_owned),
             revision: record.revision(),

@@ -46,6 +46,8 @@ pub(crate) struct Selection {
     pub(crate) endpoints: BTreeMap<String, u64>,
     /// Matching keys that are left out, because a checkpoint shows that a part of their work was done.
     pub(crate) with_checkpoint: u64,
+    /// Keys that are left out, because they match a period only by a time that may be wrong.
+    undated: u64,
     /// More keys match than one run takes.
     pub(crate) is_partial: bool,
 }
@@ -85,7 +87,7 @@ pub(crate) async fn select(
     for mut request in [held].into_iter().chain(with_failures.then_some(v1::ListKeysRequest { failed: true, ..page })) {
         loop {
             let page = patiently(|| calls.list(request.clone())).await.0?;
-            page.keys.into_iter().try_for_each(|summary| selection.add(summary, request.failed))?;
+            page.keys.into_iter().for_each(|summary| selection.add(summary, &request));
             on_page(selection.keys.len());
             if page.next.is_empty() {
                 break;
@@ -169,25 +171,31 @@ impl Selection {
             let keys = counted(self.with_checkpoint, "key");
             format!("Left out: {keys} with a checkpoint, whose work was done in part. Resolve those one by one.")
         });
+        let undated = (self.undated > 0).then(|| {
+            format!(
+                "Left out: {} from before version 18 of the cluster, whose time may be too early. Resolve those one by \
+                 one, or without a period.",
+                counted(self.undated, "key")
+            )
+        });
         with_checkpoint
             .into_iter()
+            .chain(undated)
             .chain(self.is_partial.then(|| "More keys match. A second run takes those.".to_owned()))
     }
 
-    fn add(&mut self, summary: v1::KeySummary, is_failure: bool) -> Result<(), CallFailure> {
-        // A node of an older program ignores the filters that it does not know.
-        if summary.began_at_unix_ms == 0 && summary.cause.is_empty() {
-            return Err(CallFailure::Fatal("this node runs an older program: upgrade it first".to_owned()));
-        }
+    fn add(&mut self, summary: v1::KeySummary, filter: &v1::ListKeysRequest) {
         if !summary.checkpoint_name.is_empty() {
-            self.with_checkpoint += 1;
-            return Ok(());
+            return self.with_checkpoint += 1;
         }
+        if !summary.dated && (filter.since_unix_ms, filter.until_unix_ms) != (0, 0) {
+            return self.undated += 1;
+        }
+        let is_failure = filter.failed;
         self.failures += u64::from(is_failure);
         *self.endpoints.entry(summary.endpoint).or_default() += 1;
         let (fencing, revision) = (summary.fencing.unwrap_or_default(), summary.revision.filter(|_| is_failure));
         self.keys.push(SelectedKey { key: summary.key.into(), fencing, revision });
-        Ok(())
     }
 }
 

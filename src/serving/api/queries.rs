@@ -45,6 +45,9 @@ const USUAL_HEADERS: [&str; 13] = [
     "vary",
 ];
 
+/// For a key that waits for a person, and is not dated.
+pub(crate) const UNDATED: &str = "The store does not know the real time of this request, which may be later than shown.";
+
 /// The states by which people list keys.
 pub(crate) const LISTED_STATES: [&str; 8] =
     ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "failed", "unfinished", "kept"];
@@ -303,6 +306,8 @@ fn summary_message(summary: KeySummary) -> v1::KeySummary {
         cause: summary.cause.unwrap_or_default(),
         revision: summary.revision,
         kept: summary.has_delivery,
+        dated: summary.is_dated,
+        failed: summary.has_failed,
     }
 }
 

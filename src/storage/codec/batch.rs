@@ -34,6 +34,8 @@ const WHAT: &str = "a log entry";
 pub struct Batch {
     /// The leader's wall clock, in milliseconds since the Unix epoch.
     pub clock_unix_ms: u64,
+    /// What people see of these operations gets the time of that clock. From version 18 of the cluster.
+    pub is_dated: bool,
     /// The operations.
     pub operations: Vec<LogOperation>,
 }
@@ -242,6 +244,7 @@ pub fn encode(batch: &Batch) -> Bytes {
     for operation in &batch.operations {
         wire::nested(&mut bytes, 2, |to| direct::write_operation(to, operation));
     }
+    wire::number(&mut bytes, 3, batch.is_dated.into());
     bytes.into()
 }
 
@@ -253,7 +256,8 @@ pub fn decode(bytes: Bytes) -> Result<Batch, CodecError> {
     let message = pb::Batch::decode(bytes).map_err(|source| CodecError::Message { what: WHAT, source })?;
     let mut names = NameCache::default();
     let operations = message.operations.into_iter().map(|operation| operation_with(operation, &mut names));
-    Ok(Batch { clock_unix_ms: message.clock_unix_ms, operations: operations.collect::<Result<_, _>>()? })
+    let operations = operations.collect::<Result<_, _>>()?;
+    Ok(Batch { clock_unix_ms: message.clock_unix_ms, is_dated: message.dated, operations })
 }
 
 /// Encodes one operation.

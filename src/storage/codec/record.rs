@@ -294,6 +294,7 @@ fn answer_from(answer: pb::Answer) -> Result<StoredAnswer, CodecError> {
         token: token_from(answer.token, WHAT)?,
         envelope: digest_from(&answer.envelope_digest, WHAT)?,
         completed_at: LogTime::from_unix_ms(answer.completed_at_unix_ms),
+        lag_ms: answer.lag_ms,
         expires_at: LogTime::from_unix_ms(answer.expires_at_unix_ms),
     })
 }

@@ -14,6 +14,7 @@ use crate::storage::codec::{CodecError, pb, wire};
 pub(super) fn story_to(story: &Story) -> pb::Story {
     pb::Story {
         began_at_unix_ms: story.began_at.unix_ms(),
+        dated_at_unix_ms: story.dated_at.map_or(0, LogTime::unix_ms),
         cause: story.cause.to_string(),
         request: Some(request_to(&story.request)),
         worker: worker_to(story.worker),
@@ -29,6 +30,7 @@ pub(super) fn story_from(story: Option<pb::Story>, what: &'static str) -> Result
     let Some(story) = story else { return Ok(None) };
     Ok(Some(Box::new(Story {
         began_at: LogTime::from_unix_ms(story.began_at_unix_ms),
+        dated_at: (story.dated_at_unix_ms > 0).then_some(LogTime::from_unix_ms(story.dated_at_unix_ms)),
         cause: story.cause.into(),
         request: story.request.map(request_from).unwrap_or_default(),
         worker: worker_from(story.worker),
@@ -52,6 +54,7 @@ pub(super) fn write_story(to: &mut Vec<u8>, field: u8, story: &Story) {
             Ending::Verdict(envelope) => wire::bytes(to, 5, &envelope.0),
         }
         wire::number(to, 6, worker_to(story.worker).into());
+        wire::number(to, 7, story.dated_at.map_or(0, LogTime::unix_ms));
     });
 }
 

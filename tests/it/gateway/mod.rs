@@ -38,6 +38,7 @@ mod changes;
 mod checks;
 mod closing;
 mod conditions;
+mod dates;
 mod defaults;
 mod dispositions;
 mod fingerprints;

@@ -75,7 +75,7 @@ impl World {
         if let Some(next) = decision.record {
             let key = RecordKey { tenant: TenantId::parse("acme")?, key: IdempotencyKey::parse("k")? };
             let at = CommitPosition { epoch: Epoch(self.epoch), position: self.position, region: self.acting()? };
-            self.mutations.push(mutation_for(&key, self.own[0].as_ref(), &next, &at, self.context().now));
+            self.mutations.push(mutation_for(&key, self.own[0].as_ref(), &next, &at, &self.context()));
             (self.own[0], self.position) = (Some(next), self.position + 1);
         }
         Ok(decision.reply)

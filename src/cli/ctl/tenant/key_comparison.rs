@@ -42,7 +42,8 @@ pub(super) async fn compare(
     tenant: &TenantId,
     earlier: Option<Compared>,
 ) -> Result<Compared, CommandError> {
-    let began_unix_ms = log_time(old).await?;
+    // A change has the time of the clock, or log time if that is all that a region knows.
+    let began_unix_ms = log_time(old).await?.min(crate::base::clock::wall_unix_ms());
     let since = earlier.map_or(0, |earlier| earlier.began_unix_ms.saturating_sub(OVERLAP_MS));
     let mut all = TenantKeys::new(old, status(old).await?.partitions, tenant.as_str(), "");
     let mut listed = 0;

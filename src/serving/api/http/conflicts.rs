@@ -45,7 +45,7 @@ struct Conflict {
     tenant: String,
     key: String,
     endpoint: String,
-    /// When it was found, by log time.
+    /// When it was found.
     found_at_unix_ms: u64,
     /// The grant. Absent if the key had more grants than a record keeps: an operator has to check it.
     #[serde(skip_serializing_if = "Option::is_none")]

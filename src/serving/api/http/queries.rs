@@ -30,10 +30,10 @@ struct ListQuery {
     endpoint: Option<String>,
     /// Only keys with this cause, or whose cause has this first word, such as `timeout`.
     cause: Option<String>,
-    /// Only keys whose last request began at this log time or later.
+    /// Only keys whose last request began at this time or later.
     #[param(minimum = 0)]
     since_unix_ms: Option<i64>,
-    /// Only keys whose last request began before this log time.
+    /// Only keys whose last request began before this time.
     #[param(minimum = 0)]
     until_unix_ms: Option<i64>,
     /// `next` of the previous page.
@@ -119,15 +119,15 @@ struct KeySummary {
     fencing_token: String,
     /// The number of that attempt.
     attempt: u32,
-    /// When the key last changed, by log time.
+    /// When the key last changed.
     changed_at_unix_ms: u64,
     /// The name of the last checkpoint. Not in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint_name: Option<String>,
-    /// When the record may be removed, by log time. Not in events.
+    /// When the record may be removed, at the earliest. Not in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_unix_ms: Option<u64>,
-    /// When its last request began, by log time. Not in events.
+    /// When its last request began. Not in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     began_at_unix_ms: Option<u64>,
     /// Why that has no outcome, or has failed. Not in events.
@@ -139,6 +139,9 @@ struct KeySummary {
     /// Present and true if the key has the delivery of a webhook. Not in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     kept: Option<bool>,
+    /// Present if `began_at_unix_ms` is the real time. Otherwise it may be early, so release no key by it. Not in events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dated: Option<bool>,
 }
 
 /// The policy of an endpoint, with all defaults resolved. The texts are values of policy fields.
@@ -314,6 +317,7 @@ fn summaries(messages: Vec<v1::KeySummary>) -> Result<Vec<KeySummary>, ApiError>
             cause: nonempty(message.cause),
             revision: message.revision,
             kept: message.kept.then_some(true),
+            dated: message.dated.then_some(true),
         })
     };
     messages.into_iter().map(summary).collect::<Option<_>>().ok_or(ApiError::ResponseIncomplete)

@@ -19,9 +19,9 @@ pub(super) enum ReserveAnswer {
     Replay {
         /// The stored response, byte for byte.
         envelope: Envelope,
-        /// When it was recorded, by log time.
+        /// When it was recorded.
         completed_at_unix_ms: u64,
-        /// When the record may be removed, by log time.
+        /// When the record may be removed, at the earliest.
         expires_at_unix_ms: u64,
         /// The grant that it completed.
         fencing: FencingToken,
@@ -80,9 +80,9 @@ pub(super) enum PeekAnswer {
     Replay {
         /// The stored response, byte for byte.
         envelope: Envelope,
-        /// When it was recorded, by log time.
+        /// When it was recorded.
         completed_at_unix_ms: u64,
-        /// When the record may be removed, by log time.
+        /// When the record may be removed, at the earliest.
         expires_at_unix_ms: u64,
         /// The grant that it completed.
         fencing: FencingToken,
@@ -191,7 +191,7 @@ pub(super) enum CompleteAnswer {
     Completed {
         /// How it was recorded.
         recorded: Recorded,
-        /// When the record may be removed, by log time.
+        /// When the record may be removed, at the earliest.
         expires_at_unix_ms: u64,
     },
 }
@@ -332,17 +332,17 @@ pub(super) struct KeyAnswer {
     /// The stored response of a completed key.
     #[serde(skip_serializing_if = "Option::is_none")]
     envelope: Option<Envelope>,
-    /// When it was recorded, by log time.
+    /// When it was recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     completed_at_unix_ms: Option<u64>,
-    /// When the record may be removed, by log time.
+    /// When the record may be removed, at the earliest.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_unix_ms: Option<u64>,
     /// The events of the key, oldest first.
     history: Vec<Event>,
     /// Number of older events that were removed from the history.
     history_dropped: u64,
-    /// When the last request began, by log time.
+    /// When the last request began.
     #[serde(skip_serializing_if = "Option::is_none")]
     began_at_unix_ms: Option<u64>,
     /// Why it has no outcome or has failed: as in Extend, or `silence` if its service has reported nothing.
@@ -391,7 +391,7 @@ pub(super) struct KeepAnswer {
 /// An event in a key's history.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Event {
-    /// When it happened, by log time.
+    /// When it happened.
     at_unix_ms: u64,
     /// The kind of event.
     kind: String,

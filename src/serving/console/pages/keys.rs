@@ -6,6 +6,7 @@ use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Html, html};
 
+use crate::serving::api::queries::UNDATED;
 use super::{doubt, key_list, selection_value};
 use crate::base::clock;
 use crate::base::humanize::{self, shell_word};
@@ -150,7 +151,7 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         ("Endpoint", endpoint_link(tenant, &record.endpoint)),
         ("Path", html! { @if !record.path.is_empty() { "stored, and protected like a response" } }),
         ("Correlation id", html! { @if !record.correlation_id.is_empty() { (name(&record.correlation_id)) } }),
-        ("Begun", moment(record.began_at_unix_ms)),
+        ("Begun", html! { (moment(record.began_at_unix_ms)) @if !record.dated && !record.cause.is_empty() { div.hint { (UNDATED) } } }),
         ("Cause", html! { @if !record.cause.is_empty() { (user(&record.cause)) (explained(&record.cause)) } }),
         (
             "Last grant",

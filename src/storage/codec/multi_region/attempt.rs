@@ -82,6 +82,7 @@ fn completion_to(completion: &Completion) -> pb::Completion {
         commit: Some(commit_to(&completion.commit)),
         late: completion.late,
         completed_at_unix_ms: completion.completed_at.unix_ms(),
+        lag_ms: completion.lag_ms,
     }
 }
 
@@ -91,6 +92,7 @@ fn completion_from(completion: pb::Completion, what: &'static str) -> Result<Com
         commit: commit_from(completion.commit, what)?,
         late: completion.late,
         completed_at: LogTime::from_unix_ms(completion.completed_at_unix_ms),
+        lag_ms: completion.lag_ms,
     })
 }
 

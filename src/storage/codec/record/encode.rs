@@ -27,6 +27,7 @@ pub(crate) fn encode_to(record: &Record, to: &mut Vec<u8>) {
             bytes(to, 2, &answer.envelope.0);
             number(to, 3, answer.completed_at.unix_ms());
             number(to, 4, answer.expires_at.unix_ms());
+            number(to, 5, answer.lag_ms);
         });
     }
     if let Some(at) = record.idle_expires_at {

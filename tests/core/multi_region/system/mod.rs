@@ -416,7 +416,7 @@ impl System {
         let decision = reservation::decide(here.record.as_ref(), command, &context);
         if let Some(after) = decision.record {
             let commit = CommitPosition { epoch, position: next_position, region: region(REGIONS[of]) };
-            let change = mutation_for(&key(), here.record.as_ref(), &after, &commit, CONTEXT.now);
+            let change = mutation_for(&key(), here.record.as_ref(), &after, &commit, &context);
             let known = here.known.get_or_insert_with(|| MergedRecord::new(home()));
             change
                 .attempts
