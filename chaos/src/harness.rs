@@ -436,6 +436,12 @@ pub fn binary() -> anyhow::Result<PathBuf> {
     beside.with_context(|| format!("no `holdfast` beside {}: build it with the same command", own.display()))
 }
 
+/// Runs `holdfast init`. It leaves a directory alone that has a store.
+pub fn init(data_dir: &Path) -> anyhow::Result<()> {
+    Command::new(binary()?).args(["init", "--data-dir"]).arg(data_dir).output()?;
+    Ok(())
+}
+
 /// A field of `/proc/<pid>/status`, in KiB.
 pub fn memory_kib(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;

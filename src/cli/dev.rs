@@ -185,6 +185,8 @@ pub(crate) struct DevData {
     path: PathBuf,
     /// Removed when the process ends.
     temporary: Option<TemporaryDir>,
+    /// It has had no store before this start.
+    is_new: bool,
 }
 
 impl DevData {
@@ -205,7 +207,7 @@ impl DevData {
             None => TemporaryDir::create().map(|dir| (dir.0.clone(), Some(dir)))?,
         };
         store::require_no_foreign_files(&path).map_err(|why| CommandError::usage(anyhow::anyhow!(why)))?;
-        Ok(Self { path, temporary })
+        Ok(Self { is_new: !store::has_store(&path), path, temporary })
     }
 
     fn resolve(&self, settings: Settings) -> Result<ResolvedSettings, CommandError> {
@@ -222,7 +224,11 @@ impl DevData {
 
 impl fmt::Display for DevData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kept = if self.temporary.is_some() { "temporary: removed at exit" } else { "kept" };
+        let kept = match (&self.temporary, self.is_new) {
+            (Some(_), _) => "temporary: removed at exit",
+            (None, true) => "a new store without keys, kept at exit",
+            (None, false) => "kept",
+        };
         write!(f, "data in {} ({kept})", self.path.display())
     }
 }
@@ -267,7 +273,7 @@ mod tests {
 
     #[test]
     fn the_curl_line_is_valid_json_at_a_reachable_address() -> anyhow::Result<()> {
-        let data = DevData { path: "/d".into(), temporary: None };
+        let data = DevData { path: "/d".into(), temporary: None, is_new: false };
         let line = welcome("0.0.0.0:7400".parse()?, &data, false, false, false);
         assert!(line.contains("http://127.0.0.1:7400/v1/reserve"), "{line}");
         let body = line.split("-d '").nth(1).and_then(|rest| rest.split('\'').next()).unwrap_or_default();

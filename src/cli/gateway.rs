@@ -21,11 +21,13 @@ use crate::serving::api::health_port::NodeHealth;
 use crate::serving::console::ConsoleMode;
 use crate::serving::gateway::dry_run::{self, ValidatedSettings};
 use crate::serving::gateway::{self, GatewayConfig, GatewayError, Overrides};
+use crate::storage::store;
 
 /// Flags of `holdfast gateway`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
+  holdfast init --data-dir ./holdfast-data
   holdfast gateway --embedded --upstream http://127.0.0.1:9000 --data-dir ./holdfast-data
   holdfast gateway --config /etc/holdfast/gateway.toml
   holdfast gateway --config gateway.toml --embedded --data-dir ./holdfast-data
@@ -62,7 +64,7 @@ pub(crate) struct Gateway {
     #[arg(long, value_name = "ADDRESS:PORT")]
     admin_listen: Option<SocketAddr>,
 
-    /// Data directory of the embedded store, which requires it. It is created if it is missing
+    /// Data directory of the embedded store, which requires it. `holdfast init` creates the store
     #[arg(long, value_name = "DIR", requires = "embedded")]
     data_dir: Option<PathBuf>,
 
@@ -108,6 +110,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
             "--embedded needs a place for its keys, or every retry would run again after a restart: add --data-dir holdfast-data"
         )));
     }
+    flags.data_dir.as_deref().map(require_store).transpose()?;
     if flags.store_listen.is_some_and(|address| !address.ip().is_loopback()) {
         return Err(CommandError::usage(anyhow::anyhow!(
             "--store-listen would show every stored response to other machines: name a loopback address such as \
@@ -139,6 +142,19 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     });
     let (data, node) = embedded.transpose()?.unzip();
     run_server(serve(start, socket, node, data.as_ref(), traces))
+}
+
+/// An empty directory may be a volume that is missing. A store that was created in its place would grant every key again.
+fn require_store(data_dir: &Path) -> Result<(), CommandError> {
+    store::require_no_foreign_files(data_dir).map_err(|why| CommandError::usage(anyhow::anyhow!(why)))?;
+    if store::has_store(data_dir) || store::may_create_cluster(data_dir) {
+        return Ok(());
+    }
+    let path = shell_word(data_dir);
+    Err(CommandError::usage(anyhow::anyhow!(
+        "there is no store in {path}. If this gateway has had one, mount its volume or correct --data-dir: an empty store \
+         would run every retry again. Only for a new store, first run `holdfast init --data-dir {path}`"
+    )))
 }
 
 fn overrides(flags: &Gateway) -> Overrides {

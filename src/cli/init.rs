@@ -14,7 +14,7 @@ use crate::storage::store;
 Examples:
   holdfast init --data-dir /var/lib/holdfast
 
-Run it once, on the machine of one node, before or after the nodes start, with no reboot in between. A new cluster knows no key, so keep this command \
+Run it once, on the machine of one node, after the nodes start or up to ten minutes before. The same holds for a gateway with an embedded store, which has to start afterwards. A new cluster knows no key, so keep this command \
 out of scripts that restart or redeploy nodes. If a cluster has lost its data, use `holdfast restore`.")]
 pub(crate) struct Init {
     /// Data directory of the node. It has to be empty, and is created if it is missing
@@ -33,7 +33,7 @@ pub(crate) fn run(Init { data_dir }: &Init) -> Result<Exit, CommandError> {
     }
     store::permit_creation(data_dir).map_err(anyhow::Error::new)?;
     output::emit(&format!(
-        "the node with the data directory {path} creates a new cluster as soon as all its nodes run\n"
+        "a node or gateway that runs on {path} within ten minutes creates a new store, together with any other nodes\n"
     ))?;
     Ok(Exit::Ok)
 }

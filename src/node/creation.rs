@@ -118,15 +118,17 @@ mod tests {
     use crate::base::clock;
 
     #[test]
-    fn a_permission_of_an_earlier_boot_creates_no_cluster() {
+    fn an_old_permission_or_one_of_an_earlier_boot_creates_no_cluster() {
         let folder = tempfile::tempdir().unwrap();
         store::permit_creation(folder.path()).unwrap();
         assert!(store::may_create_cluster(folder.path()));
         let uptime = clock::monotonic().since(clock::Monotonic::at(Duration::ZERO));
-        let before_boot = (clock::wall_unix_ms() - u64::try_from(uptime.as_millis()).unwrap() - 1_000).to_be_bytes();
-        let earlier = [before_boot.as_slice(), &crc32c::crc32c(&before_boot).to_be_bytes()].concat();
-        std::fs::write(folder.path().join("create-cluster"), earlier).unwrap();
-        assert!(!store::may_create_cluster(folder.path()));
+        for age in [uptime, Duration::from_mins(10)] {
+            let time = (clock::wall_unix_ms() - u64::try_from(age.as_millis()).unwrap() - 1_000).to_be_bytes();
+            let earlier = [time.as_slice(), &crc32c::crc32c(&time).to_be_bytes()].concat();
+            std::fs::write(folder.path().join("create-cluster"), earlier).unwrap();
+            assert!(!store::may_create_cluster(folder.path()), "{age:?}");
+        }
     }
 
     #[test]

@@ -47,6 +47,7 @@ def test_no_order_is_refused_or_waits_for_a_slow_payment(holdfast: Path, tmp_pat
             admin_listen = "127.0.0.1:0"
             drain = "60s"
             route = [{{ path = "/{{*rest}}", upstream = ["http://127.0.0.1:{service.server_port}"] }}]""")
+        subprocess.run([holdfast, "init", "--data-dir", tmp_path / "data"], check=True)
         command = [holdfast, "gateway", "--config", file, "--embedded", "--data-dir", tmp_path / "data"]
 
         def order(key: str) -> Response:

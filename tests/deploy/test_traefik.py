@@ -81,6 +81,7 @@ def test_payouts_of_a_request_without_a_body(
     processes.start("traefik", [traefik, *offline, *settings])
     (tmp_path / "gateway.toml").write_text(f"[[route]]\npath = '/payouts'\nupstream = ['http://{proxy}']\n{route}")
     own = ["--config=gateway.toml", "--data-dir=data", f"--listen={gateway}", "--admin-listen=127.0.0.1:0"]
+    run([holdfast, "init", "--data-dir", tmp_path / "data"])
     processes.start("gateway", [holdfast, "gateway", "--embedded", *own], cwd=tmp_path)
 
     wait_until("a connection in the pool", lambda: call("GET", f"http://{gateway}/payouts").status == 204)

@@ -57,6 +57,7 @@ def test_keys_outlast_growth(holdfast: Path, processes: Processes, tmp_path: Pat
 
     nodes = [add_machine(n) for n in [1, 2, 3]]
     flags = ["--embedded", "--upstream", f"http://127.0.0.1:{upstream}", "--severity", "critical"]
+    run([holdfast, "init", "--data-dir", first / "srv/holdfast-data"])
     embedded = processes.start("embedded", [*gateway, *flags, "--data-dir", first / "srv/holdfast-data"])
     store = wait_until("the store's address", lambda: re.search(r"--address (\S+)", embedded.log()))[1]
     store = store.replace(str(first), "")

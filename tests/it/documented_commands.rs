@@ -199,11 +199,12 @@ async fn run_steps(steps: Vec<Step>, renamed: &[(&str, String)]) -> anyhow::Resu
 }
 
 /// Replacements for a tutorial with an upstream and a gateway: free ports, and the path of the binary.
-fn gateway_tour() -> anyhow::Result<[(&'static str, String); 5]> {
+fn gateway_tour() -> anyhow::Result<[(&'static str, String); 6]> {
     let (upstream, gateway) = (free_port()?, free_port()?);
     let binary = crate::binary();
     let started = format!("{binary} gateway --listen 127.0.0.1:{gateway} --admin-listen 127.0.0.1:0");
     Ok([
+        ("holdfast init", format!("{binary} init")),
         ("holdfast gateway", started),
         ("holdfast drill", format!("{binary} drill")),
         ("9000", upstream.to_string()),
@@ -214,7 +215,7 @@ fn gateway_tour() -> anyhow::Result<[(&'static str, String); 5]> {
 
 #[tokio::test]
 async fn the_gateway_commands_of_the_readme_work() -> anyhow::Result<()> {
-    run_tutorial("README.md", "## Example", &gateway_tour()?, 5).await
+    run_tutorial("README.md", "## Example", &gateway_tour()?, 6).await
 }
 
 /// Replacements for a tutorial with one node: a free port, and the path of the binary.

@@ -34,6 +34,7 @@ impl GatewayProcess {
 
     /// Starts a gateway with an embedded store, which has its data in `place`.
     pub(crate) async fn embedded(place: &Path, routes: &str, flags: &[&str]) -> anyhow::Result<Self> {
+        harness::init(&place.join("data"))?;
         let data = format!("--data-dir={}", place.join("data").display());
         Self::configured(place, routes, &[&["--embedded", data.as_str()], flags].concat()).await
     }

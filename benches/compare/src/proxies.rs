@@ -21,6 +21,7 @@ pub(crate) fn find_nginx() -> Option<PathBuf> {
 
 pub(crate) fn start_gateway(holdfast: &Path, cluster: &Cluster) -> Result<()> {
     let (node, upstream) = (cluster.first_node(), upstream(cluster).api);
+    program::command(holdfast, "init --data-dir").arg(&node.data_dir).output()?;
     let flags = format!("--data-dir . --admin-listen {} --listen {} --upstream http://{upstream}", node.peer, node.api);
     cluster.spawn(node, &mut program::command(holdfast, &format!("gateway --embedded {flags}")), Signal::KILL)?;
     start_upstream(cluster)

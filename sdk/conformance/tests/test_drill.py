@@ -14,7 +14,7 @@ from pathlib import Path
 
 from driver import wire
 from driver.ledger import Ledger
-from driver.processes import Process, free_port, required_path
+from driver.processes import Process, free_port, output_of, required_path
 from driver.store import TENANT, Store, single_node
 from driver.targets import MOUNTS, TARGETS, Server
 from driver.values import Object
@@ -185,6 +185,8 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         numbers = itertools.count(1)
         leaking = await self.balancer(named, lambda _: next(numbers) == 12)
         lax = await self.gateway('endpoint_by_path = true\nstage = "optional"')
+        for name in "ab":
+            await output_of(required_path("HOLDFAST_BIN"), "init", "--data-dir", f"{self.folder}/{name}.data")
         one, other = [await self.gateway("", "--embedded", "--data-dir", f"{self.folder}/{n}.data") for n in "ab"]
         shared = await self.gateway("endpoint_by_path = true\nshared_keys = true")
         proxy, asking = await self.proxy_that_drops_the_key(named), self.asking

@@ -20,6 +20,8 @@ pub(super) const DATABASE: &str = "db";
 const FILE: &str = "identity";
 /// The file that permits a node to create its cluster. It has the wall time at which it was written.
 const PERMISSION: &str = "create-cluster";
+/// Enough to start a node after `holdfast init`. A node that waits already takes the permission at once.
+const PERMISSION_LIFETIME: Duration = Duration::from_mins(10);
 /// The format byte of the file. The content is that of the first format, and so is that of those in between: each only kept
 /// the programs before it from opening the directory.
 const FORMAT: u8 = 5;
@@ -117,15 +119,15 @@ pub(crate) fn has_store(path: &Path) -> bool {
     [FILE, DATABASE].iter().any(|name| path.join(name).try_exists().unwrap_or(true))
 }
 
-/// Whether the node of this directory may create its cluster. Until the node has begun, the permission ends with a reboot:
-/// one that was written before the volume was mounted stays below it, and would show whenever the volume is missing.
+/// Whether the node of this directory may create its cluster. Until the node has begun, the permission ends soon, and with
+/// a reboot: one that was written before the volume was mounted stays below it, and shows whenever the volume is missing.
 pub(crate) fn may_create_cluster(path: &Path) -> bool {
     let Ok(Some(written)) = checked_file::read(path, PERMISSION) else { return false };
-    let uptime = clock::monotonic().since(Monotonic::at(Duration::ZERO));
+    let oldest = clock::monotonic().since(Monotonic::at(Duration::ZERO)).min(PERMISSION_LIFETIME);
     // The kernel's id of a boot would not do: in a container, a shell and a unit of systemd can see different ones.
-    let is_of_this_boot =
-        |written| Duration::from_millis(clock::wall_unix_ms().abs_diff(u64::from_be_bytes(written))) <= uptime;
-    has_store(path) || <[u8; 8]>::try_from(written).is_ok_and(is_of_this_boot)
+    let is_valid =
+        |written| Duration::from_millis(clock::wall_unix_ms().abs_diff(u64::from_be_bytes(written))) <= oldest;
+    has_store(path) || <[u8; 8]>::try_from(written).is_ok_and(is_valid)
 }
 
 /// Permits the node of this directory to create its cluster. Creates the directory if it is missing.

@@ -16,6 +16,7 @@ async fn a_full_pipe_drops_log_lines_and_stops_no_request() -> anyhow::Result<()
     let (listen, admin) = (harness::free_address()?, harness::free_address()?);
     let flags =
         format!("--embedded --log trace --listen {listen} --admin-listen {admin} --upstream http://{}", bank.address);
+    harness::init(place.data())?;
     let mut command = Command::new(crate::binary());
     command.arg("gateway").args(flags.split(' ')).arg("--data-dir").arg(place.data());
     let mut gateway = command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;

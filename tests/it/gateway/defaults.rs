@@ -20,6 +20,35 @@ fn an_embedded_store_needs_a_data_directory() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_whose_volume_is_missing_creates_no_store() -> anyhow::Result<()> {
+    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+    let (data, away) = (format!("--data-dir={}", place.data().display()), place.root().join("away"));
+    let charge = async |status| {
+        let gateway = Gateway::embedded(&place, upstream.address, &[&data]).await?;
+        let response = gateway.send("POST /pay", &["idempotency-key: k"], "{}").await?;
+        ensure!(response.header("idempotency-status") == Some(status), "{response:?}");
+        ensure!(gateway.output().contains("(kept)") == (status == "replayed"), "{}", gateway.output());
+        gateway.stop().await
+    };
+    charge("executed").await?;
+    std::fs::rename(place.data(), &away)?;
+    for has_mount_point in [false, true] {
+        if has_mount_point {
+            std::fs::create_dir(place.data())?;
+        }
+        let mut start = tokio::process::Command::new(harness::binary()?);
+        start.args(["gateway", "--embedded", "--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0", &data]);
+        let run = start.arg(format!("--upstream=http://{}", upstream.address)).kill_on_drop(true).output();
+        let run = tokio::time::timeout(harness::START_DEADLINE, run).await.context("it serves")??;
+        ensure!(run.status.code() == Some(2) && String::from_utf8_lossy(&run.stderr).contains("holdfast init"), "{run:?}");
+    }
+    std::fs::rename(&away, place.data())?;
+    charge("replayed").await?;
+    ensure!(upstream.effects() == 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_embedded_store_of_the_last_release_keeps_callers_apart() -> anyhow::Result<()> {
     let (place, upstream) = (unpack(&archive_of("0.9.0"))?, Upstream::counting().await?);
     let data = format!("--data-dir={}", place.data().display());

@@ -47,8 +47,15 @@ impl Gateway {
         command.args(["gateway", "--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]).args(flags);
         command.env_remove("HOLDFAST_GATEWAY_CONFIG").env("NO_COLOR", "1").stdin(Stdio::null());
         command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?);
-        if flags.contains(&"--embedded") && !flags.iter().any(|flag| flag.starts_with("--data-dir")) {
-            command.arg("--data-dir").arg(place.root().join(format!("{name}.data")));
+        let mut words = flags.iter().flat_map(|flag| flag.splitn(2, '='));
+        match words.find(|word| *word == "--data-dir").and_then(|_| words.next()) {
+            Some(given) => harness::init(given.as_ref())?,
+            None if flags.contains(&"--embedded") => {
+                let data = place.root().join(format!("{name}.data"));
+                harness::init(&data)?;
+                command.arg("--data-dir").arg(data);
+            }
+            None => {}
         }
         let child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         let unknown = SocketAddr::from(([127, 0, 0, 1], 0));

@@ -97,6 +97,9 @@ class ForwardedTest {
                         "path = '/caller'",
                         "upstream = ['http://127.0.0.1:" + port + "']"));
         String program = System.getenv("HOLDFAST_BIN");
+        new ProcessBuilder(program, "init", "--data-dir", folder.resolve("data").toString())
+                .start()
+                .waitFor();
         return Program.start(
                 folder, List.of(program, "gateway", "--config", "gateway.toml", "--embedded", "--data-dir", "data"));
     }
