@@ -45,6 +45,7 @@ pub use self::caller::is_secret_header;
 pub(crate) use self::date::imf_fixdate;
 pub use self::disposition::{Disposition, Grace, Interruption, TriedBefore};
 #[cfg(feature = "tower")]
+pub use self::ending::RetryGets;
 pub(crate) use self::ending::{Ending, Reply};
 #[cfg(feature = "tower")]
 pub(crate) use self::grpc_web::status_fields as web_status_fields;

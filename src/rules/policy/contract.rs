@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use holdfast_client::fingerprint::{FingerprintError, MAX_MEMBERS, Members, Parameters, Pointer, Selection};
-use holdfast_client::http::{ALL_HEADERS, is_credential, is_never_stored};
+use holdfast_client::http::{ALL_HEADERS, Rules, is_credential, is_never_stored};
 
 use crate::base::limits;
 use crate::base::time::Span;
@@ -152,6 +152,18 @@ impl Contract {
     pub(crate) fn own_statuses(&self) -> Option<&BTreeSet<u16>> {
         let defaults = Document::defaults(self.severity).into_complete().contract.statuses;
         (self.statuses != defaults).then_some(&self.statuses)
+    }
+
+    /// Adds to rules what decides how a request ends.
+    pub(crate) fn with_endings(&self, mut rules: Rules) -> Rules {
+        rules = rules.with_on_lapse(self.on_lapse);
+        if self.holds_by_default {
+            rules = rules.with_hold_by_default();
+        }
+        match self.own_statuses() {
+            Some(statuses) => rules.with_statuses(statuses.iter().copied()),
+            None => rules,
+        }
     }
 
     /// The terms of a grant under this revision of the policy.

@@ -6,9 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_client::http::Rules;
 use serde_json::Value;
 
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
+use crate::rules::policy::Severity;
 use crate::rules::policy::contract::Contract;
 use crate::rules::policy::document::CompletePolicy;
 use crate::rules::policy::path_tree::PathTree;
@@ -96,12 +98,31 @@ fn patterns_of<'a>(rules: &[Rule<'a>]) -> BTreeSet<&'a Pattern> {
 }
 
 fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
-    let shortened = shortened(&before.contract, &now.contract);
-    let pairs = before.document.values().into_iter().zip(now.document.values());
-    pairs
-        .filter(|((_, before), (_, now))| before != now)
-        .map(|((field, before), (_, now))| FieldChange { field, before, now, shortens: shortened.contains(&field) })
-        .collect()
+    let (old, new) = (&before.contract, &now.contract);
+    let shortened = shortened(old, new);
+    // Between `critical` and `high` the severity shows that difference.
+    let is_other_hold = old.on_lapse == new.on_lapse && old.severity.min(new.severity) != Severity::Critical;
+    let values = |policy: &CompletePolicy| {
+        let is_default = is_other_hold && policy.contract.holds_by_default;
+        policy.document.values().into_iter().map(move |(field, value)| match field {
+            "on_lapse" if is_default => (field, Value::from("hold unless repeatable")),
+            _ => (field, value),
+        })
+    };
+    let change = |((field, before), (_, now)): ((&'static str, Value), (&'static str, Value))| {
+        let judged = if field == "response.skip_statuses" { "response.statuses" } else { field };
+        (before != now).then(|| FieldChange { field, before, now, shortens: shortened.contains(&judged) })
+    };
+    values(before).zip(values(now)).filter_map(change).collect()
+}
+
+/// Whether a retry gets less after any ending, in a program that says that its work is safe to repeat or in another.
+fn gives_retries_less(before: &Contract, now: &Contract) -> bool {
+    let retries = |contract: &Contract| {
+        let rules = contract.with_endings(Rules::default());
+        [rules.retries(), rules.repeatable().retries()].concat()
+    };
+    retries(now).into_iter().zip(retries(before)).any(|(now, before)| now < before)
 }
 
 /// Returns the fields in which `now` guarantees less than `before`, in display order.
@@ -112,6 +133,10 @@ pub(crate) fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> 
     // Any change weakens either replays or the protection of data, unless nothing is stored anyway.
     let has_replays = !omitted.outcome_only || !omits.outcome_only;
     let is_kept = |member| omitted.members.contains(member) && omits.members.contains(member);
+    let with_old_statuses = || Contract { statuses: before.statuses.clone(), ..now.clone() };
+    let is_by_statuses = now.statuses != before.statuses
+        && gives_retries_less(before, now)
+        && gives_retries_less(&with_old_statuses(), now);
     let checks = [
         // Severities are ordered from the worst.
         ("severity", now.severity > before.severity),
@@ -121,7 +146,7 @@ pub(crate) fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> 
         ("on_lapse", (now.on_lapse, now.insists_on_hold()) < (before.on_lapse, before.insists_on_hold())),
         ("lease", now.lease_ms < before.lease_ms),
         ("retention", now.retention_ms < before.retention_ms),
-        ("response.statuses", !now.statuses.is_superset(&before.statuses)),
+        ("response.statuses", is_by_statuses),
         ("response.headers", !before.headers.iter().all(|name| now.stores_header(name))),
         ("response.max_body_bytes", now.max_body_bytes < before.max_body_bytes),
         ("response.outcome_only", omitted.outcome_only != omits.outcome_only),
@@ -144,6 +169,9 @@ pub(crate) fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> 
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::{select, subsequence};
+
     use super::*;
     use crate::rules::policy::document::FIELDS;
     use crate::rules::policy::set::Source;
@@ -212,6 +240,42 @@ mod tests {
         ];
         for (old, new, expected) in cases {
             assert_eq!(changes_between(old, new), expected, "{old}\n->\n{new}");
+        }
+    }
+
+    #[test]
+    fn a_change_is_weaker_by_its_effect_and_not_by_its_text() {
+        let high = "[policy.a]\nendpoints = ['x']\nseverity = 'high'\n";
+        let (holding, skipping) = (format!("{high}on_lapse = 'hold'"), format!("{high}response.skip_statuses = ['429']"));
+        assert_eq!(changes_between(&holding, high), ["a a [x] on_lapse hold hold unless repeatable !"]);
+        assert_eq!(changes_between(high, &holding), ["a a [x] on_lapse hold unless repeatable hold"]);
+        assert!(changes_between(high, &skipping).concat().ends_with("[429] !"));
+    }
+
+    fn endings() -> impl Strategy<Value = String> {
+        let list = |name: &'static str, all: Vec<&'static str>| {
+            let written = subsequence(all, 1..=3).prop_map(move |some| format!("response.{name} = {some:?}\n"));
+            prop_oneof![Just(String::new()), written]
+        };
+        let lapse = select(vec!["", "on_lapse = 'hold'\n", "on_lapse = 'regrant'\n"]);
+        let stored = list("statuses", vec!["2xx", "3xx", "4xx", "5xx", "500", "401"]);
+        (select(vec!["critical", "high", "medium"]), lapse, stored, list("skip_statuses", vec!["402", "429", "503"]))
+            .prop_map(|(severity, lapse, stored, skipped)| format!("severity = '{severity}'\n{lapse}{stored}{skipped}"))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_change_is_weaker_exactly_if_some_retry_gets_less(old in endings(), new in endings()) {
+            let [old, new] = [old, new].map(|fields| set(&format!("[policy.a]\nendpoints = ['x']\n{fields}")));
+            let endpoint = EndpointName::parse("x").unwrap();
+            let [before, now] = [&old, &new].map(|set| &set.complete_policy(set.find(None, &endpoint)).contract);
+            let marked = diff(&old, &new).into_iter().flat_map(|change| change.fields).filter(|field| field.shortens);
+            let marked = Vec::from_iter(marked.map(|field| field.field));
+            let is_by_endings = marked.iter().any(|field| *field == "on_lapse" || field.ends_with("statuses"));
+            let is_by_severity = before.insists_on_hold() && now.holds_by_default && marked.contains(&"severity");
+            prop_assert_eq!(is_by_endings || is_by_severity, gives_retries_less(before, now), "{:?}", marked);
         }
     }
 

@@ -25,22 +25,15 @@ pub(super) fn rules(
     keys: &RouteKeys,
 ) -> Result<Rules, InvalidSettings> {
     let contract = &promise.contract;
-    let mut rules = Rules::of(severity_of(contract.severity))
+    let mut rules = contract.with_endings(Rules::of(severity_of(contract.severity)))
         .with_stage(route.stage.unwrap_or(contract.stage))
         .with_fail(route.fail.unwrap_or(contract.fail))
-        .with_on_lapse(contract.on_lapse)
         .with_fingerprint_headers(contract.selection.headers())
         .with_profile(route.profile)
         .with_in_flight(route.in_flight)
         .with_window(Duration::from_millis(contract.retention_ms))
         .with_max_response_bytes(usize::try_from(contract.max_body_bytes).unwrap_or(usize::MAX));
-    if contract.holds_by_default {
-        rules = rules.with_hold_by_default();
-    }
     rules = rules.with_headers(&contract.headers).map_err(|error| InvalidSettings(error.to_string()))?;
-    if let Some(statuses) = contract.own_statuses() {
-        rules = rules.with_statuses(statuses.iter().copied());
-    }
     if let Some(name) = contract.client_header.as_deref().and_then(|name| name.parse().ok()) {
         rules = rules.with_client_header(name);
     }

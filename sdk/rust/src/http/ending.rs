@@ -125,12 +125,47 @@ impl Ending {
     }
 }
 
+/// What the retry of a request gets. Weakest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RetryGets {
+    /// It runs like a first request.
+    Run,
+    /// It runs, flagged as a possible duplicate.
+    FlaggedRun,
+    /// It does not run, and the outcome stays unknown.
+    UnknownOutcome,
+    /// The first response.
+    Replay,
+}
+
 impl Rules {
     /// Returns true if a 500 of the application is stored.
     #[must_use]
     pub fn stores_failures(&self) -> bool {
         let reply = Reply::of_response(StatusCode::INTERNAL_SERVER_ERROR, &HeaderMap::new());
         Ending::of(reply, true, self) == Ending::StoredFailure
+    }
+
+    /// Returns what the retry gets after each way in which a request can end. The order is the same for all rules, so
+    /// two of them can be compared.
+    #[must_use]
+    pub fn retries(&self) -> Vec<RetryGets> {
+        let mut endings = vec![Ending::Lapses, Ending::of_exception(self), Ending::of_broken_request(self)];
+        for status in 200..600 {
+            for (invites_retry, has_run) in [(false, false), (false, true), (true, false), (true, true)] {
+                let reply = Reply { status, is_call: false, invites_retry, has_run };
+                endings.extend([false, true].map(|has_credentials| Ending::of(reply, has_credentials, self)));
+            }
+        }
+        let retry = |ending, has_same_credentials| match ending {
+            Ending::Stored => RetryGets::Replay,
+            Ending::Refused if has_same_credentials => RetryGets::Replay,
+            Ending::Refused | Ending::Released => RetryGets::Run,
+            Ending::Lapses if self.on_lapse() == OnLapse::Hold => RetryGets::UnknownOutcome,
+            Ending::StoredFailure => RetryGets::UnknownOutcome,
+            Ending::Failed | Ending::Lapses => RetryGets::FlaggedRun,
+        };
+        endings.into_iter().flat_map(|ending| [retry(ending, true), retry(ending, false)]).collect()
     }
 }
 
