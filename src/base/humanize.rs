@@ -78,18 +78,18 @@ pub(crate) fn first_of(names: &[String]) -> String {
 }
 
 /// Parses a moment as people type it, into milliseconds since the Unix epoch: a duration that counts back from `now_unix_ms`,
-/// a date, or a date and a time in UTC, also as the console shows it. A time without a zone would be ambiguous.
+/// a date, or a date and a time with its zone, also as the console shows it. A time without a zone would be ambiguous.
 pub(crate) fn parse_moment(text: &str, now_unix_ms: u64) -> Result<u64, String> {
     if let Ok(ago) = text.strip_suffix(" ago").unwrap_or(text).parse::<crate::base::time::Span>() {
         return Ok(now_unix_ms.saturating_sub(ago.ms()));
     }
     let whole = if text.contains(':') { text.replace(" UTC", "Z") } else { format!("{text}T00:00:00Z") };
-    let time = chrono::DateTime::parse_from_rfc3339(&whole).ok().filter(|_| whole.ends_with('Z'));
-    time.and_then(|time| u64::try_from(time.timestamp_millis()).ok()).ok_or_else(|| {
-        format!(
-            "{text:?} is neither a duration nor a time in UTC: write for example 2h, 7d, 2026-11-24 or \
-             2026-11-24T08:00:00Z"
-        )
+    let parse = |text: &str| u64::try_from(chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis()).ok();
+    parse(&whole).ok_or_else(|| match parse(&format!("{whole}Z")) {
+        Some(_) => format!("{text:?} has no time zone: write {text}Z for UTC, or add an offset such as +01:00"),
+        None => format!(
+            "{text:?} is neither a duration nor a time: write for example 2h, 7d, 2026-11-24 or 2026-11-24T08:00:00Z"
+        ),
     })
 }
 

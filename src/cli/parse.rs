@@ -68,7 +68,7 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     number.checked_mul(each).ok_or_else(|| format!("{text} is too large"))
 }
 
-/// Parses a duration that counts back from now, or a time in UTC, into milliseconds since the Unix epoch.
+/// Parses a duration that counts back from now, or a time with its zone, into milliseconds since the Unix epoch.
 pub(crate) fn since(text: &str) -> Result<u64, String> {
     humanize::parse_moment(text, clock::wall_unix_ms())
 }
@@ -163,6 +163,7 @@ mod tests {
             ("1970-01-01", "1970-01-01T00:00:00.000Z"),
             ("2024-02-29", "2024-02-29T00:00:00.000Z"),
             ("2026-11-24T08:09:10Z", "2026-11-24T08:09:10.000Z"),
+            ("2026-11-24 08:09:10+01:00", "2026-11-24T07:09:10.000Z"),
             ("9999-12-31T23:59:59Z", "9999-12-31T23:59:59.000Z"),
         ];
         for (text, expected) in good {
@@ -179,7 +180,6 @@ mod tests {
             "2026-11-00",
             "1969-12-31",
             "2026-11-24T08:00:00",
-            "2026-11-24T08:00:00+01:00",
             "2026-11-24T24:00:00Z",
             "2026-11-24T08:00Z",
             "2026-11-24T",

@@ -67,7 +67,7 @@ test("ctl key list filters by state and endpoint, and says when its limit cuts t
     /^key +state +fencing +begun .*\nsending +in_progress +1\.\d+ +\S+Z +POST \/v1\/mails *\n$/,
   );
   assert.match((await text(TENANT, "--limit", "1")).stdout, /raise --limit/);
-  assert.match((await text("other")).stdout, /no such key/);
+  assert.match((await text("other")).stdout, /no key matches/);
   for (const flags of [
     ["--limit", "0"],
     ["--state", "lost"],

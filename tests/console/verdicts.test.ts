@@ -126,6 +126,8 @@ test("all that match are counted first, and then resolved once, also if the form
   await untilReported(/UTC: Resolved 120 of 120 keys\. The verdict is by ada: ticket 812/);
   assert.doesNotMatch((await visitor.submit(form, NOT_RUN)).expect(200).text, /\b0 keys/);
   (await visitor.submit(form, RAN)).expect(409, /Nothing was done/);
+  for (const other of [{ name: "grace" }, { reason: "ticket 813" }])
+    (await visitor.submit(form, { ...NOT_RUN, ...other })).expect(409, /Nothing was done/);
   assert.deepEqual(await keysIn(tenant, "released"), matching);
   assert.deepEqual(await keysIn(tenant, "outcome_unknown"), ["early", "mail", "partial", "thrown"]);
   assert.deepEqual(await keysIn(tenant, "failed"), ["failed"]);
@@ -190,7 +192,7 @@ test("a form that is sent twice says that the key is resolved, unless its respon
     const form = await formOf(key);
     const replies = await Promise.all([1, 2].map(() => visitor.submit(form, verdict)));
     for (const reply of [...replies, await visitor.submit(form, verdict)]) reply.expect(200, /Resolved 1 key\./);
-    for (const edit of [{ status: "200" }, { body: "refunded" }])
+    for (const edit of [{ status: "200" }, { body: "refunded" }, { content_type: "text/html" }])
       (await visitor.submit(form, { ...RAN, ...edit })).expect(409, /not changed/);
     assert.deepEqual(await reasonsOn(`${TENANT}/${key}`), ["ticket 812"]);
   }
@@ -209,10 +211,12 @@ test("a verdict and a stored failure are corrected, each time with an audit entr
   (await correct("wrong", { ...NOT_RUN, reason: "again" })).expect(409, /has this verdict already/);
   (await correct("wrong", { ...RAN, reason: "fourth" })).expect(200, /It is now completed/);
   assert.deepEqual(await reasonsOn(`${TENANT}/wrong`), ["ticket 812", "second", "third", "fourth"]);
-  (await keyPage("wrong")).expect(200, /ticket 812.*second.*third.*fourth/);
+  (await keyPage("wrong")).expect(200, /resolved, and replaced.*ticket 812.*second.*third.*corrected: it ran.*fourth/);
 
   await fail(node, { tenant: TENANT, endpoint: CHARGES, key: "failed" });
-  (await keyPage("failed")).expect(200, /Every retry gets the stored failure/);
+  (await keyPage("failed")).expect(200, /failed It has failed.*Every retry gets the stored failure/);
+  const list = await visitor.page("keys", { tenant: TENANT, state: "failed", cause: "500" });
+  assert.equal(list.rows("Key").find(({ Key }) => Key === "failed")?.State, "failed");
   const form = await formOf("failed", "Correct the outcome");
   (await visitor.submit(form, NOT_RUN)).expect(200);
   await complete(node, "failed", await grant(node, "failed"), "paid by its retry");
@@ -264,6 +268,25 @@ test("a key that is not found names the likely cause, and blanks around a scope 
   const form = await visitor.page("erase", { tenant: TENANT });
   (await visitor.submit(form, { keys: "scope", scope: "ada ", confirm: "erase" })).expect(200, /Erased/);
   (await keyPage("order", { scope: "ada" })).expect(200, /was erased/);
+});
+
+test("a scope without a key lists nothing, and releases the keys of no other scope", async () => {
+  const [tenant, scope] = ["scopes", "ada"];
+  await hold("of-another-caller", { tenant });
+  const list = await visitor.page("keys", { tenant, scope, state: "outcome_unknown" });
+  assert.deepEqual(list.expect(400, /A scope finds only a single key/).links("Resolve all that match"), []);
+  (await visitor.get("resolve-all", { tenant, scope })).expect(400, /A scope finds only a single key/);
+  assert.equal((await reserve(node, "of-another-caller", { tenant })).outcome, "outcome_unknown");
+});
+
+test("an erased failure is no success, and a key in quotes or a reversed period names its mistake", async () => {
+  await fail(node, { tenant: TENANT, endpoint: CHARGES, key: "erased-500" });
+  (await visitor.submit(await formOf("erased-500", "Erase stored data"), { confirm: "erase" })).expect(200);
+  assert.doesNotMatch((await keyPage("erased-500")).expect(200, /It has failed.*replay-unavailable/).text, /It ran/);
+  const [unquoted] = (await keyPage('"erased-500"')).expect(200, /these quotes/).links("Look it up without them.");
+  (await visitor.page(unquoted ?? assert.fail())).expect(200, /It has failed/);
+  (await visitor.page("keys", { tenant: TENANT, since: "1h", until: "2h" })).expect(400, /period ends before/);
+  (await visitor.page("keys", { tenant: TENANT, since: "2027-01-08 20:34:30" })).expect(400, /has no time zone/);
 });
 
 test("To do shows how far a run is", async () => {

@@ -18,7 +18,7 @@ PAGE = REPOSITORY / "docs/guides/tutorial.md"
 FOLD = re.compile(r"<details>\n<summary>(\w+).*?</details>", re.DOTALL)
 LANGUAGES = ["Gateway", "TypeScript", "Python", "Go", "Java", "Rust"]
 #: What a retry and the list of held keys show while the lease of the killed shop lasts.
-BEFORE_LAPSE = ('"code":"in-progress"', "there is no such key")
+BEFORE_LAPSE = ('"code":"in-progress"', "no key matches")
 
 
 def steps_of(text: str) -> list[tuple[str, str]]:

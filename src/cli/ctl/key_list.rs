@@ -45,7 +45,7 @@ pub(super) struct FilterArgs {
     #[arg(long, value_name = "NAME", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     endpoint: Option<String>,
 
-    /// Only keys with this cause, or whose cause has this first word: timeout, disconnect, exception, status or silence
+    /// Only keys with this cause, or with this part of it: timeout, disconnect, exception, status, silence, or a detail such as 500
     #[arg(long, value_name = "CAUSE", value_parser = NonEmptyStringValueParser::new())]
     cause: Option<String>,
 
@@ -89,12 +89,13 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
         request.after = page.next;
     };
     let rows = keys.iter().map(|key| {
-        let (state, fencing) = (record_format::state_text(key.state), record_format::fencing(key.fencing.as_ref()));
+        let state = if key.failed { "failed" } else { record_format::state_text(key.state) };
+        let fencing = record_format::fencing(key.fencing.as_ref());
         let (begun, cause) = (output::rfc3339(key.began_at_unix_ms), key.cause.clone());
         [key.key.clone(), state.to_owned(), fencing, begun, key.endpoint.clone(), cause]
     });
     let mut text = match keys.is_empty() {
-        true => "there is no such key\n".to_owned(),
+        true => "no key matches\n".to_owned(),
         false => output::columns(["key", "state", "fencing", "begun", "endpoint", "cause"], rows),
     };
     if !is_complete {

@@ -94,7 +94,7 @@ impl Story {
 }
 
 /// Whether a cause is `wanted`, or has that as its first word.
-pub(crate) fn is_of_kind(cause: &str, wanted: &str) -> bool {
+fn is_of_kind(cause: &str, wanted: &str) -> bool {
     cause.eq_ignore_ascii_case(wanted)
         || cause.split_once(' ').is_some_and(|(kind, _)| kind.eq_ignore_ascii_case(wanted))
 }

@@ -3,7 +3,6 @@
 use crate::base::ids::{EndpointName, FencingToken};
 use crate::base::time::LogTime;
 use crate::rules::reservation::record::{Record, RecordState};
-use crate::rules::reservation::story::is_of_kind;
 
 /// A key without its fingerprint, history and response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +77,7 @@ pub(crate) struct KeyFilter {
     pub failed: bool,
     /// Whether it has to have the delivery of a webhook.
     pub kept: bool,
-    /// Its [cause](Record::cause), or the first word of that.
+    /// Its [cause](Record::cause), its first word or the rest, in any letter case.
     pub cause: Option<String>,
     /// Its last request began at this time or later.
     pub since: LogTime,
@@ -96,8 +95,14 @@ impl KeyFilter {
             && self.endpoint.as_ref().is_none_or(|endpoint| *endpoint == record.endpoint)
             && (!self.failed || record.has_failed())
             && (!self.kept || record.delivery.is_some())
-            && self.cause.as_ref().is_none_or(|wanted| record.cause().is_some_and(|cause| is_of_kind(cause, wanted)))
+            && self.cause.as_ref().is_none_or(|wanted| record.cause().is_some_and(|cause| is_named(cause, wanted)))
             && self.since <= began_at
             && self.until.is_none_or(|until| began_at < until)
     }
+}
+
+/// Such as `status 500`, `status` or `500` for the cause `status 500`.
+fn is_named(cause: &str, wanted: &str) -> bool {
+    let (kind, detail) = cause.split_once(' ').unwrap_or((cause, cause));
+    [cause, kind, detail].iter().any(|name| name.eq_ignore_ascii_case(wanted.trim()))
 }

@@ -230,6 +230,9 @@ pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> 
         return Err(invalid("limit", format!("limit is {limit}: send {least} to {most}")));
     }
     let endpoint = (!endpoint.is_empty()).then(|| decode::endpoint(&endpoint)).transpose()?;
+    if (1..=since_unix_ms).contains(&until_unix_ms) {
+        return Err(invalid("until_unix_ms", "the period ends before it begins: swap its two times".to_owned()));
+    }
     let filter = KeyFilter {
         state: parse_state(state)?,
         unfinished,

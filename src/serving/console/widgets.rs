@@ -124,6 +124,11 @@ pub(super) fn key_state(state: v1::KeyState) -> (Html, &'static str) {
     (badge(level, word), meaning)
 }
 
+/// The state of a key. One that is completed with a failure is not shown as a success.
+pub(super) fn state_badge(state: v1::KeyState, has_failed: bool) -> Html {
+    if has_failed { badge(Level::Warning, "failed") } else { key_state(state).0 }
+}
+
 /// The head of a column.
 #[derive(Clone, Copy)]
 pub(super) enum Column {

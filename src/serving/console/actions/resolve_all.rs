@@ -26,8 +26,8 @@ use crate::serving::console::widgets::{Level, count, facts, key_link, name, noti
 pub(in crate::serving::console) struct LastRun(Mutex<Option<Arc<Run>>>);
 
 struct Run {
-    /// The state of the form that has started it.
-    seen: String,
+    /// What [`sent`] was for the form that has started it.
+    sent: [String; 4],
     /// The report stays until the next run, and must not pass for that of a later incident.
     began_at_unix_ms: u64,
     template: v1::ResolveRequest,
@@ -85,8 +85,8 @@ pub(super) fn run(visit: &Visit<'_>, signer: Signer, keys: Vec<SelectedKey>) -> 
         return Err(invalid("Nothing was done: this node is still resolving other keys. To do shows how far it is."));
     }
     let progress = Mutex::new(Progress { total: keys.len() as u64, ..Progress::default() });
-    let (seen, services) = (visit.params.get("seen").to_owned(), console.services.clone());
-    let run = Arc::new(Run { seen, began_at_unix_ms: visit.now_unix_ms, template, progress });
+    let (sent, services) = (sent(visit), console.services.clone());
+    let run = Arc::new(Run { sent, began_at_unix_ms: visit.now_unix_ms, template, progress });
     let shared = Arc::clone(&run);
     let work = async move { bulk_verdict::apply(&services, &shared.template, keys, &shared.progress).await };
     console.pages.try_send(work.boxed()).map_err(|_| Refusal::busy())?;
@@ -100,8 +100,16 @@ pub(super) fn repeated(visit: &Visit<'_>) -> Option<Done> {
     let run = visit.console.last_run.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
     let progress = bulk_verdict::lock(&run.progress).clone();
     let has_failed = progress.stopped.is_some() || progress.left == progress.total;
-    let is_same = visit.params.get("seen") == run.seen && run.template.verdict == resolve::verdict(visit).ok();
+    let is_same = sent(visit) == run.sent && run.template.verdict == resolve::verdict(visit).ok();
     (is_same && !has_failed).then(started)
+}
+
+/// The state that a form has shown, who has sent it, and why.
+fn sent(visit: &Visit<'_>) -> [String; 4] {
+    let [seen, name, reason] = ["seen", "name", "reason"].map(|field| visit.params.get(field).trim().to_owned());
+    let mut caller = String::new();
+    visit.viewer.caller.attribute(&mut caller);
+    [seen, name, reason, caller]
 }
 
 fn started() -> Done {

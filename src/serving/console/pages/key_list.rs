@@ -12,7 +12,7 @@ use crate::serving::console::layout::Refusal;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Number, Optional, Text};
 use crate::serving::console::widgets::{
-    count, endpoint_link, fencing, key_link, key_state, keys_link, name, sentence, table, time, user,
+    count, endpoint_link, fencing, key_link, state_badge, keys_link, name, sentence, table, time, user,
 };
 
 /// The parameters that select keys besides tenant and state, each with its label and an example. The command has flags with
@@ -57,12 +57,16 @@ pub(super) fn command(visit: &Visit<'_>) -> String {
 /// The keys that the parameters select, in any state.
 pub(in crate::serving::console) fn filter(visit: &Visit<'_>) -> Result<v1::ListKeysRequest, Refusal> {
     let text = |field| visit.params.get(field).trim();
+    let invalid = |why: String| Refusal::new(StatusCode::BAD_REQUEST, sentence(&why));
+    // A list of all scopes must not pass for that of one: its verdict would release the keys of other callers.
+    if !text("scope").is_empty() {
+        return Err(invalid("a scope finds only a single key: enter that key, or empty the scope to list all keys".to_owned()));
+    }
     let moment = |field| match text(field) {
         "" => Ok(0),
         // 0 would mean that there is no bound.
         typed => humanize::parse_moment(typed, visit.now_unix_ms).map(|unix_ms| unix_ms.max(1)),
     };
-    let invalid = |why: String| Refusal::new(StatusCode::BAD_REQUEST, sentence(&why));
     Ok(v1::ListKeysRequest {
         tenant: text("tenant").to_owned(),
         endpoint: text("endpoint").to_owned(),
@@ -90,7 +94,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
         [
             html! { @if may_select { input type="checkbox" name="key" value=(value) aria-label={ "Select " (key.key) }; } },
             key_link(tenant, &key.key),
-            key_state(key.state()).0,
+            state_badge(key.state(), key.failed),
             endpoint_link(tenant, &key.endpoint),
             user(&key.cause),
             time(key.began_at_unix_ms),
@@ -106,7 +110,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
         Text("Begun"),
         Optional("Action"),
     ];
-    let if_empty = if page.next.is_empty() { "There is no such key." } else { "None so far. The next page reads on." };
+    let if_empty = if page.next.is_empty() { "No key matches." } else { "None so far. The next page reads on." };
     let failures = (wanted == "failed").then_some(("with_failures", "yes"));
     let all = Vec::from_iter([("tenant", tenant)].into_iter().chain(given_filters(visit)).chain(failures));
     Ok(html! {

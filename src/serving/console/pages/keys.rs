@@ -19,7 +19,7 @@ use crate::serving::console::sampler::PEER_TIMEOUT;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Optional, Text};
 use crate::serving::console::widgets::{
-    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, table, time, user,
+    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, state_badge, table, time, user,
 };
 
 pub(super) async fn page(visit: &Visit<'_>) -> Page {
@@ -99,6 +99,10 @@ pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str 
     let header =
         |name: &str| envelope.headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);
     match (header(WITHHELD), header("holdfast-replay-unavailable")) {
+        (None, None) if has_failed(record) => "It has failed, possibly after its effect. Every retry gets the stored failure.",
+        _ if has_failed(record) => {
+            "It has failed, possibly after its effect. The response is not stored, so every retry gets 409 replay-unavailable."
+        }
         (Some(b"erased"), _) => "It ran, and its response was erased. Every retry gets 409 replay-unavailable.",
         (Some(b"sealed"), _) => "It ran, as a reconciliation has found. Every retry gets 409 replay-unavailable.",
         (Some(_), _) => {
@@ -108,23 +112,47 @@ pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str 
             "It ran. It was streamed and not stored, so every retry gets 409 replay-unavailable."
         }
         (None, Some(_)) => "It ran. It was too large to be stored, so every retry gets 409 replay-unavailable.",
-        (None, None)
-            if envelope.status >= 500 || envelope.headers.iter().any(|one| is_outcome_mark(&one.name, &one.value)) =>
-        {
-            "It has failed, possibly after its effect. Every retry gets the stored failure."
-        }
         (None, None) => key_state(record.state()).1,
     }
+}
+
+fn has_failed(record: &v1::Record) -> bool {
+    record.envelope.as_ref().is_some_and(|envelope| {
+        envelope.status >= 500 || envelope.headers.iter().any(|one| is_outcome_mark(&one.name, &one.value))
+    })
+}
+
+/// What an event was. A verdict says which it is, as far as the later events and the state show that.
+fn event_name(record: &v1::Record, place: usize, event: &v1::Event) -> String {
+    let decides = |other: &&v1::Event| ["granted", "completed", "resolved"].contains(&other.kind.as_str());
+    if event.kind != "resolved" {
+        return event.kind.clone();
+    }
+    let before = record.history.iter().take(place).rfind(decides);
+    let word = if before.is_some_and(|before| before.kind != "granted") { "corrected" } else { "resolved" };
+    let verdict = match record.history.iter().skip(place + 1).find(decides).map(|next| next.kind.as_str()) {
+        Some("granted") => ": it did not run",
+        Some("resolved") => ", and replaced below",
+        Some(_) => "",
+        None if record.state() == v1::KeyState::Completed => ": it ran",
+        None if record.state() == v1::KeyState::Released => ": it did not run",
+        None => "",
+    };
+    format!("{word}{verdict}")
 }
 
 /// Names the likely reason why a key has no record.
 async fn absent(visit: &Visit<'_>, tenant: &str, scope: &str) -> Html {
     let usages = visit.read(|region| Ok(region.usage().by_tenant())).await.unwrap_or_default();
     let (state, meaning) = key_state(v1::KeyState::Absent);
+    // The header has the quotes, and the store has none.
+    let unquoted = visit.params.get("key").trim().strip_prefix('"').and_then(|key| key.strip_suffix('"'));
     html! {
-        p.verdict { (state) " " (meaning) }
+        p.verdict { (state) " " @if unquoted.is_some() { "No key is stored with these quotes." } @else { (meaning) } }
         p.hint {
-            @if usages.keys().all(|known| known.as_str() != tenant) {
+            @if let Some(key) = unquoted {
+                a href=(visit.link_with("key", key)) { "Look it up without them." }
+            } @else if usages.keys().all(|known| known.as_str() != tenant) {
                 "Check the tenant: this region has no key of " (name(tenant)) " at all. " a href=(link("keys", &[])) { "These tenants have keys." }
             } @else if scope.is_empty() {
                 "If the service gives its callers a scope, or this is a webhook, the key is found only with that scope. Enter it above."
@@ -139,7 +167,7 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
     let Some(record) = &found.record else { return Html::default() };
     let verdict = html! {
         p.verdict {
-            (key_state(record.state()).0) " " (meaning(record))
+            (state_badge(record.state(), has_failed(record))) " " (meaning(record))
             @if record.checkpoint.is_some() && record.envelope.is_none() {
                 " Steps up to its checkpoint may have run."
             }
@@ -181,8 +209,8 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         ("Completed", moment(record.completed_at_unix_ms)),
         ("Expires", moment(record.expires_at_unix_ms)),
     ];
-    let events = record.history.iter().map(|event| {
-        [time(event.at_unix_ms), cell(&event.kind), html! { code { (fencing(event.fencing)) } }, user(&event.detail)]
+    let events = record.history.iter().enumerate().map(|(place, event)| {
+        [time(event.at_unix_ms), cell(event_name(record, place, event)), html! { code { (fencing(event.fencing)) } }, user(&event.detail)]
     });
     let is_open = is_in_doubt || [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state());
     let has_data = record.envelope.is_some()
@@ -204,6 +232,9 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         }
         (facts(pairs))
         h2 { "History" }
+        @if record.path.is_empty() && record.history.iter().any(|event| event.kind == "resolved") {
+            p.hint { "A verdict removes the path and the correlation id of the request." }
+        }
         @if record.history_dropped > 0 { p.hint { "Without " (counted(record.history_dropped, "earlier event")) "." } }
         (table([Text("Time"), Text("Event"), Text("Grant"), Optional("Detail")], events, "Another region has its history."))
     }
