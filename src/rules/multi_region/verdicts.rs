@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::base::ids::{Digest, FencingToken};
 use crate::rules::multi_region::{Home, MergedRecord};
+use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::record::{EventKind, HistoryEvent, Phase, Record, StoredAnswer};
 
 /// What speaks against a verdict.
@@ -84,6 +85,8 @@ fn completions(own: &Record, merged: Option<&MergedRecord>) -> Vec<(FencingToken
             all.extend(envelopes.iter().map(|envelope| (attempt.token, *envelope)));
         }
     }
+    // The merged record has a corrected failure until the correction is replicated.
+    all.retain(|(token, envelope)| !own.retracted.contains(&Retraction { token: *token, envelope: *envelope }));
     all
 }
 
@@ -94,4 +97,40 @@ fn is_unexecuted(own: &Record, verdict: FencingToken, merged: &MergedRecord, hom
     let is_all_known = home.is_settled(verdict.epoch) && home.horizon_ms < first_ms && merged.not_kept.is_empty();
     let may_have_run = merged.attempts.iter().any(|one| one.token.fencing != verdict && one.may_have_run());
     verdict.is_presumed() && is_all_known && !may_have_run
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{
+        EndpointName, Epoch, FingerprintMethod, HomeId, IdempotencyKey, RecordKey, RegionName, TenantId,
+    };
+    use crate::base::time::LogTime;
+    use crate::rules::multi_region::DecisionLimits;
+    use crate::rules::multi_region::backfill::mutations_from_record;
+    use crate::rules::policy::Severity;
+    use crate::rules::reservation::record::Attempt;
+
+    #[test]
+    fn a_corrected_failure_that_is_still_merged_contradicts_nothing() {
+        let (token, envelope, at) = (FencingToken { epoch: Epoch::FIRST, sequence: 1 }, Digest([5; 32]), LogTime::default());
+        let record = |phase| {
+            let fingerprint = FingerprintMethod::OPAQUE.fingerprint([1].into());
+            let attempt = Attempt { token, number: 1, fingerprint, nonce: None, flagged: false, phase };
+            Record::with_attempts(EndpointName::parse("pay").unwrap(), Severity::High.terms(), vec![attempt])
+        };
+        let mut failed = record(Phase::Completed { envelopes: vec![envelope], late: false });
+        failed.answer = Some(StoredAnswer { token, envelope, completed_at: at, lag_ms: 0, expires_at: at });
+        let key = RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse("k").unwrap() };
+        let mut merged = MergedRecord::new(HomeId::from("eu"));
+        let changes = mutations_from_record(&key, &failed, Epoch::FIRST, &RegionName::parse("eu").unwrap());
+        for attempt in changes.into_iter().flat_map(|change| change.attempts) {
+            assert!(merged.merge_attempt(attempt, &DecisionLimits::STANDARD).is_empty());
+        }
+        let mut own = record(Phase::Released);
+        own.add_event(at, EventKind::Resolved, token, "ada: the database was down");
+        assert_eq!(evidence(&own, Some(&merged), None), Some((token, Evidence::Executed)));
+        own.retracted.push(Retraction { token, envelope });
+        assert_eq!(evidence(&own, Some(&merged), None), None);
+    }
 }
