@@ -87,7 +87,8 @@ pub(crate) fn survives_region_loss(voters: &[String]) -> bool {
 pub(crate) fn lost_data_directory(node_id: u64) -> String {
     format!(
         "node {node_id} lost its data directory: give it a new node_id, with `holdfast setup add` or --join, then \
-         `holdfast ctl members replace {node_id} --with M`"
+         `holdfast ctl members replace {node_id} --with M`. That needs a majority of the nodes: if most have lost their \
+         data, follow docs/operations/lost-majority.md"
     )
 }
 

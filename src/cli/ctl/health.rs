@@ -8,9 +8,6 @@ pub(super) fn summary(status: &v1::StatusResponse) -> String {
     let refusing = &status.refusing;
     let Some(health) = &status.health else { return String::new() };
     let grants = match health.new_keys.as_str() {
-        _ if health.findings.iter().any(|finding| finding.kind == "closed") => {
-            "refused: the cluster is closed".to_owned()
-        }
         "granted" => "accepted".to_owned(),
         "unknown" => "not known: a leader is changing, or has not reported its state".to_owned(),
         refused => format!("{refused}: {refusing}"),

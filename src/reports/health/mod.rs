@@ -66,13 +66,16 @@ pub(crate) fn judge(facts: &Facts) -> Judgement {
     });
     // Nodes without a key do not count: the rolling restart that begins encryption may wait for each node to be well.
     let cannot_encrypt = !facts.is_encrypted && nodes.by_root_key().keys().filter(|key| !key.is_empty()).count() > 1;
+    // A loss has findings of its own, and takes nothing from what the cluster would survive.
+    let (survival, findings) = (survival::judge(facts, &new_keys), findings::find(facts, &new_keys));
+    let new_keys = new_keys.after_losses(&facts.losses);
     Judgement {
-        survival: survival::judge(facts, &new_keys),
-        findings: findings::find(facts, &new_keys),
+        survival,
+        findings,
         policies: facts.policies.clone(),
         regions: nodes.regions().into_iter().map(|region| (region.to_owned(), nodes.condition(region))).collect(),
         silent_nodes: nodes.all.keys().copied().filter(|node_id| nodes.is_silent(*node_id)).collect(),
-        is_well: new_keys.refusal().is_none() && !has_own_fault && !cannot_encrypt && !facts.losses.is_closed,
+        is_well: new_keys.refusal().is_none() && !has_own_fault && !cannot_encrypt,
         new_keys,
     }
 }

@@ -4,8 +4,9 @@
 //! Deliberately absent: limits of tenants and overload, and endpoints that are `local` or fail open, which need less.
 
 use super::facts::{Facts, HomeFacts, Nodes, PartitionFacts, has_majority};
-use crate::base::humanize::listed;
+use crate::base::humanize::{first_of, listed};
 use crate::base::peer_proto::v1::PartitionVitals;
+use crate::rules::cluster_config::losses::Losses;
 
 /// What a new key gets at a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,18 @@ impl NewKeys {
             Self::Unknown => "unknown",
             Self::SomeRefused(_) => "some refused",
             Self::Refused(_) => "refused",
+        }
+    }
+
+    /// What remains of this while a loss of keys waits for an operator.
+    pub(super) fn after_losses(self, losses: &Losses) -> Self {
+        match self {
+            _ if losses.is_closed => Self::Refused("the cluster is closed".to_owned()),
+            Self::Granted | Self::Unknown if !losses.stopped.is_empty() => {
+                let tenants = first_of(&Vec::from_iter(losses.stopped.iter().map(ToString::to_string)));
+                Self::SomeRefused(format!("those of {tenants} wait until a loss is accepted"))
+            }
+            Self::Granted | Self::Unknown | Self::SomeRefused(_) | Self::Refused(_) => self,
         }
     }
 

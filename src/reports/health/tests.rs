@@ -268,3 +268,14 @@ fn findings_have_the_level_the_runbook_and_the_threshold_of_their_alert() {
         assert!(rule_of(&kind).contains(&format!("< {}\n", LEAST_REMAINING_S / 86_400)));
     }
 }
+
+#[test]
+fn keys_that_wait_for_an_accepted_loss_count_as_refused() {
+    let mut facts = healthy();
+    facts.losses.stopped.insert(crate::base::ids::TenantId::parse("shop").unwrap());
+    let stopped = judge(&facts);
+    assert!(matches!(&stopped.new_keys, NewKeys::SomeRefused(cause) if cause.contains("shop")) && !stopped.is_well);
+    facts.losses.is_closed = true;
+    let closed = judge(&facts);
+    assert!(matches!(closed.new_keys, NewKeys::Refused(_)) && !closed.is_well);
+}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use holdfast_client::proto::v1;
 use maud::{Html, html};
 
+use crate::reports::health::kinds;
 use crate::base::humanize;
 use crate::reports::health::RegionCondition;
 use crate::serving::api::{regions, registration};
@@ -82,6 +83,7 @@ fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Html; 5] {
         _ if nodes.is_empty() => badge(Level::Neutral, "is being added"),
         Some(condition) => badge(Level::Urgent, condition.name()),
         None if region.state() == v1::RegionState::Drains => badge(Level::Neutral, "drains"),
+        None if sample.health.findings.iter().any(|one| *one.kind == kinds::CLOSED) => badge(Level::Urgent, "closed"),
         None => badge(Level::Good, if region.witness { "witness" } else { "serves" }),
     };
     let acts: Vec<_> = sample.homes.iter().filter(|status| status.acting == region.name).collect();
