@@ -55,7 +55,7 @@ def test_no_paid_order_runs_again_and_no_declined_one_is_reported_as_paid(
     known = shop.states().keys()
 
     code, printed = try_seal(shop, "--key-column", "idempotency_key (metadata)", "--effect-column", "id")
-    assert (code, '"failed" in 3 rows' in printed, "--skip-keyless" in printed) == (2, True, True)
+    assert (code, '"status"' in printed, "--skip-keyless" in printed) == (2, True, True)
     (recipe,) = (block for block in shell_blocks("guides/reconciliation.md") if "(metadata)" in block)
     _, *words = shlex.split(recipe.replace("\\\n", ""))
     words[words.index("--effects") + 1] = str(shop.effects)

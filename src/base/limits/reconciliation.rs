@@ -41,10 +41,8 @@ pub(crate) const MAX_SHOWN_UNPROTECTED: usize = 1_000;
 pub(crate) const TARGET_CLOCK_SKEW_MS: u64 = 300_000;
 /// Values of a column, kinds of bad lines, and lines of each kind that a message names. Further ones are counted.
 pub(crate) const MAX_SHOWN_VALUES: usize = 30;
-/// Columns of an export whose values are counted for the report, and the bytes of such a value. The widest exports have
-/// about 100 columns, and a status is short.
+/// Columns of an export that a message names. The widest exports have about 100.
 pub(crate) const MAX_SURVEYED_COLUMNS: usize = 200;
-pub(crate) const MAX_SURVEYED_VALUE_BYTES: usize = 40;
 /// Mean intervals between its rows by which an export may end before a loss. Of complete exports of requests that
 /// arrive at random, one in 22,000 ends earlier.
 pub(crate) const MAX_QUIET_INTERVALS: u64 = 10;

@@ -44,11 +44,11 @@ impl<'a> Cells<'a> {
         })
     }
 
-    /// Each column or member with its value as it is written.
-    pub(super) fn all(&self) -> Box<dyn Iterator<Item = (&'a String, &'a str)> + 'a> {
+    /// The name of each column or member that the row has.
+    pub(super) fn names(&self) -> Box<dyn Iterator<Item = &'a String> + 'a> {
         match *self {
-            Self::Csv { names, row } => Box::new(names.iter().zip(row.cells.iter().map(String::as_str))),
-            Self::Json(object) => Box::new(object.0.iter().map(|(name, value)| (name, value.get()))),
+            Self::Csv { names, row } => Box::new(names.iter().take(row.cells.len())),
+            Self::Json(object) => Box::new(object.0.iter().map(|(name, _)| name)),
         }
     }
 

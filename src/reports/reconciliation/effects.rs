@@ -264,6 +264,9 @@ impl Content {
         self.all_rows += 1;
         // A skipped row also shows how far the export reaches, but it need not have a time.
         let timed = self.timeline.as_mut().map_or(Ok(()), |timeline| {
+            if matches!(cells, Cells::Csv { names, .. } if !timeline.column.contains('.') && !names.contains(&timeline.column)) {
+                return Err(format!("the header lacks `{}`: check --time-column", timeline.column));
+            }
             let text = cells.text(&timeline.column)?.unwrap_or_default();
             timeline.add(&text, self.now_ms)
         });

@@ -4,8 +4,9 @@ use chrono::{DateTime, FixedOffset};
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::effects::EffectsFile;
+use super::effects::{EffectsFile, excerpt};
 use super::review::{BadLines, Review};
+use super::rows::column_name;
 use super::selection::{ColumnValues, Selection};
 use super::timeline::Timeline;
 use super::{BadLine, Period, rfc3339};
@@ -43,7 +44,9 @@ fn any_further_column_needs_a_choice() {
             [format!("key,id,{column}\na,1,{value}\n"), json!({ "key": "a", "id": "1", column: value }).to_string()]
         {
             let problems = read(&text, "key", &[], &[]).1.problems.concat();
-            assert!(problems.contains(&value.to_lowercase()) && problems.contains("--keep '*'"), "{problems}");
+            assert!(problems.contains(&column_name(column)) && problems.contains("--keep '*'"), "{problems}");
+            let problems = read(&text, "key", &[&format!("{column}=")], &[]).1.problems.concat();
+            assert!(problems.contains(&excerpt(&value.to_lowercase())), "{problems}");
             let (keys, review) = read(&text, "key", &["*"], &[]);
             assert_eq!((keys.len(), review.problems), (1, Vec::new()), "{text}");
         }
@@ -82,11 +85,20 @@ fn the_last_row_of_a_payment_tells_a_step_from_a_second_try() {
 }
 
 #[test]
-fn the_report_shows_each_column_with_few_values() {
-    let text =
-        "key,id,Transactional Status,Payer,Mail,Currency\na,1,S,ada,a@b,EUR\nb,2,S,bob,a@b,EUR\nc,3,D,eve,e@b,EUR\n";
-    let notes = read(text, "key", &["*"], &[]).1.notes;
-    assert_eq!(notes, [r#"Effects by "transactional_status": "d" in 1 row, "s" in 2 rows."#]);
+fn a_report_has_only_the_values_of_named_columns() {
+    let text = "key,id,Status,Card Holder\na,1,Paid,ada\nb,2,Paid,ada\nc,3,Paid,eve\n";
+    for keep in [&[][..], &["*"], &["status=paid"], &["status="]] {
+        let shown = format!("{:?}", read(text, "key", keep, &[]).1);
+        assert!(!shown.contains("ada") && shown.contains("paid") == keep.concat().contains("status"), "{shown}");
+    }
+}
+
+#[test]
+fn a_missing_column_of_times_is_named() {
+    let timeline = Timeline::new("Created", None, NOW_MS);
+    let mut file = EffectsFile::new("key", "id", NOW_MS).with_checks(Selection::default(), Some(timeline));
+    file.push(1, "key,id\n").unwrap();
+    assert!(file.push(2, "a,1\n").unwrap_err().why.contains("the header lacks `created`"));
 }
 
 #[test]

@@ -145,7 +145,8 @@ impl Rows {
             }
             Some((first, text)) => {
                 text.push_str(line);
-                (*first, if line.contains('"') { split(text, *separator) } else { Err(Malformed::OpenQuote) })
+                // The line by itself shows whether the row ends. Reading the row again for each line would be quadratic.
+                (*first, split(&format!("\"{line}"), *separator).and_then(|_| split(text, *separator)))
             }
         };
         match parsed {

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use super::cells::Cells;
 use super::effects::excerpt;
 use super::rows::column_name;
-use crate::base::humanize::{amount, count, shell_word};
+use crate::base::humanize::{amount, count, listed, shell_word};
 use crate::base::limits;
 
 /// In `--keep`, every value that is not skipped. By itself, every row.
@@ -30,8 +30,8 @@ pub(crate) struct Selection {
     columns: BTreeMap<String, Column>,
     /// The operator has said that every row is an effect.
     keeps_all: bool,
-    /// The values of all other columns in the rows that are effects; `None` once a column has too many.
-    overview: BTreeMap<String, Option<Tally>>,
+    /// The names of all other columns. Reports are passed on, so they have no values of those, which may be personal.
+    unread: BTreeSet<String>,
     skips_keyless: bool,
     keyless_rows: u64,
 }
@@ -108,23 +108,11 @@ impl Selection {
         self.columns.values().any(|column| !column.skip.is_empty())
     }
 
-    /// Counts the values of an effect's row in the columns that are not in `read`, to show the operator which
-    /// of them is a status.
+    /// Notes the columns of an effect's row that are not in `read`. One of them may be a status.
     pub(super) fn survey(&mut self, cells: &Cells<'_>, read: &[&str]) {
-        let is_unread =
-            |name: &String| !name.is_empty() && !self.columns.contains_key(name) && !read.contains(&name.as_str());
-        for (name, value) in cells.all().filter(|(name, _)| is_unread(name)) {
-            if !self.overview.contains_key(name) && self.overview.len() < limits::MAX_SURVEYED_COLUMNS {
-                self.overview.insert(name.clone(), Some(Tally::default()));
-            }
-            if let Some(known) = self.overview.get_mut(name)
-                && let Some(tally) = known
-            {
-                tally.add(value.trim_matches('"').to_lowercase());
-                // Reports are passed on, so they must not have texts of people, addresses or account numbers.
-                let has_number = value.as_bytes().windows(4).any(|bytes| bytes.iter().all(u8::is_ascii_digit));
-                let is_personal = value.len() > limits::MAX_SURVEYED_VALUE_BYTES || value.contains('@') || has_number;
-                known.take_if(|tally| tally.others > 0 || is_personal);
+        for name in cells.names().filter(|name| !name.is_empty() && !read.contains(&name.as_str())) {
+            if self.unread.len() < limits::MAX_SURVEYED_COLUMNS && !self.unread.contains(name) {
+                self.unread.insert(name.clone());
             }
         }
     }
@@ -159,14 +147,13 @@ impl Selection {
 
     /// What the operator has to decide before the file can be used.
     pub(super) fn problems(&self) -> Vec<String> {
-        if self.columns.is_empty() && !self.keeps_all && !self.overview.is_empty() {
-            let listed = self.overview.iter().filter_map(|(name, tally)| {
-                Some(format!("{} has {}", excerpt(name), tally.as_ref().and_then(Tally::list)?))
-            });
-            let ask = "the file has further columns, which may say that a row is no effect, such as a declined payment: \
-                name the rows with --keep COLUMN=VALUE,VALUE and --skip COLUMN=VALUE,VALUE. If every row is an effect, \
-                set --keep '*'";
-            return listed.chain([ask.to_owned()]).collect();
+        if self.columns.is_empty() && !self.keeps_all && !self.unread.is_empty() {
+            return vec![format!(
+                "the file has further columns, which may say that a row is no effect, such as a declined payment: {}. \
+                 Name the rows with --keep COLUMN=VALUE,VALUE and --skip COLUMN=VALUE,VALUE; `--keep COLUMN=` lists the \
+                 values of a column. If every row is an effect, set --keep '*'",
+                listed(self.unread.iter().map(|name| excerpt(name)))
+            )];
         }
         self.columns.iter().filter_map(|(name, column)| column.problem(name, self.keeps_all)).collect()
     }
@@ -178,12 +165,6 @@ impl Selection {
             for (what, tally) in [("Effects", kept), ("Skipped rows", skipped)] {
                 notes.extend(tally.list().map(|values| format!("{what} by {name}: {values}.")));
             }
-        }
-        // A column without a repeated value has ids or personal data, and one with a single value selects nothing.
-        let is_telling = |tally: &&Tally| tally.rows.len() > 1 && tally.rows.values().any(|rows| *rows > 1);
-        for (name, tally) in &self.overview {
-            let values = tally.as_ref().filter(is_telling).and_then(Tally::list);
-            notes.extend(values.map(|values| format!("Effects by {}: {values}.", excerpt(name))));
         }
         if self.has_skipped_keyless() {
             let rows = count(self.keyless_rows);

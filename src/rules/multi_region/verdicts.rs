@@ -122,7 +122,7 @@ mod tests {
         let mut failed = record(Phase::Completed { envelopes: vec![envelope], late: false });
         failed.answer = Some(StoredAnswer { token, envelope, completed_at: at, lag_ms: 0, expires_at: at });
         let key = RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse("k").unwrap() };
-        let mut merged = MergedRecord::new(HomeId::from("eu"));
+        let mut merged = MergedRecord::new(HomeId::parse("eu").unwrap());
         let changes = mutations_from_record(&key, &failed, Epoch::FIRST, &RegionName::parse("eu").unwrap());
         for attempt in changes.into_iter().flat_map(|change| change.attempts) {
             assert!(merged.merge_attempt(attempt, &DecisionLimits::STANDARD).is_empty());
