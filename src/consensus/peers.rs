@@ -58,11 +58,10 @@ const REACHABLE_PERIOD: Duration = Duration::from_secs(3);
 /// How often the log says that messages of an outdated node are refused.
 const NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
-const CLUSTER_HEADER: &str = "holdfast-cluster-id";
-/// The name of that header in all earlier programs, whose calls do not say which versions of a cluster they know. Only a node
-/// that has started at the version of the last release sends and accepts it: all members of its cluster know that version.
-/// Any other node would be the leader or follower of a program that misreads its entries.
-const EARLIER_CLUSTER_HEADER: &str = "holdfast-cluster";
+const CLUSTER_HEADER: &str = "holdfast-cluster-18";
+/// The name of that header in the last release, which does not know version 18. Only a node that has started at the version
+/// of that release sends and accepts it. Any other would be the leader or follower of a program that misreads its entries.
+const LAST_RELEASE_HEADER: &str = "holdfast-cluster-id";
 const FROM_HEADER: &str = "holdfast-from";
 const TO_HEADER: &str = "holdfast-to";
 
@@ -85,7 +84,7 @@ impl Interceptor for AddIdentity {
         let metadata = request.metadata_mut();
         metadata.insert(CLUSTER_HEADER, self.cluster.clone());
         if self.works_with_last_release {
-            metadata.insert(EARLIER_CLUSTER_HEADER, self.cluster.clone());
+            metadata.insert(LAST_RELEASE_HEADER, self.cluster.clone());
         }
         metadata.insert(FROM_HEADER, self.from.clone());
         metadata.insert(TO_HEADER, self.to.clone());
@@ -340,7 +339,7 @@ impl Peers {
     /// directory.
     fn identify_caller<'a>(&self, metadata: &'a MetadataMap) -> Result<(u64, &'a str), CallerRefused> {
         let value = |name| metadata.get(name).and_then(|value| value.to_str().ok()).ok_or(CallerRefused::Unidentified);
-        let cluster = match (value(CLUSTER_HEADER), value(EARLIER_CLUSTER_HEADER)) {
+        let cluster = match (value(CLUSTER_HEADER), value(LAST_RELEASE_HEADER)) {
             (Err(_), Ok(_)) if !self.works_with_last_release() => return Err(CallerRefused::OldProgram),
             (current, earlier) => current.or(earlier)?,
         };
@@ -515,12 +514,16 @@ mod tests {
     fn earlier_programs_are_accepted_only_at_the_version_of_the_last_release() {
         let mut earlier = metadata_of(["c", "2/d2", "1/d1"]);
         earlier.remove(CLUSTER_HEADER);
-        earlier.insert(EARLIER_CLUSTER_HEADER, MetadataValue::from_static("c"));
+        earlier.insert(LAST_RELEASE_HEADER, MetadataValue::from_static("c"));
         for (version, expected) in
             [(ClusterVersion::LAST_RELEASE, Ok(2)), (ClusterVersion::NEWEST, Err(CallerRefused::OldProgram))]
         {
             let peers = Peers::new(peers().me().clone(), Facts { protocol: version.0, ..peers().facts().clone() });
             assert_eq!(peers.check_caller(&earlier), expected);
+            let mut older = earlier.clone();
+            older.remove(LAST_RELEASE_HEADER);
+            older.insert("holdfast-cluster", MetadataValue::from_static("c"));
+            assert!(peers.check_caller(&older).is_err(), "0.9.0 knows neither version");
             assert_eq!(peers.check_caller(&metadata_of(["c", "2/d2", "1/d1"])), Ok(2));
         }
     }

@@ -6,7 +6,6 @@ use crate::base::ids::{Epoch, FingerprintMethod, HomeId, PartitionId, RegionName
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::consensus::raft::ProposeError;
 use crate::rules::cluster_config::tenant_move::MoveRefusal;
-use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::store::StoreError;
 
 /// Retry time after a failure that may be temporary.
@@ -319,14 +318,6 @@ pub enum InvalidInput {
     /// The key has the most corrections that a record keeps.
     #[error("the outcome of this key was corrected {0} times, which is the limit: it stays until the key expires")]
     Corrections(usize),
-    /// The call needs a later version of the cluster.
-    #[error("version {version} of the cluster has no {lacks}: run `holdfast ctl upgrade finish` first")]
-    NeedsUpgrade {
-        /// The active version.
-        version: ClusterVersion,
-        /// What the call needs.
-        lacks: &'static str,
-    },
     /// The key names a home that this cluster does not have.
     #[error("the key names the home {home:?}; this cluster has {known}")]
     UnknownHome {

@@ -125,11 +125,6 @@ def test_a_restored_node_is_alone(shape: Object) -> None:
     assert "elsewhere" not in find(objects, "ConfigMap", "holdfast-gateway")["data"]["gateway.toml"]
 
 
-def test_an_upgrade_may_pass_the_restore_values_of_0_9_0() -> None:
-    assert render(EXAMPLE, {"restore": {"node": 0, "sealed": False}}) == render(EXAMPLE)
-    assert render(EXAMPLE, {"restore": {"node": 2, "sealed": True}}) == render(EXAMPLE, {"restore": {"node": 2}})
-
-
 def test_lint() -> None:
     run(["helm", "lint", "--strict", "--kube-version=1.31.0", CHART, "--values", PLAIN / "values.yaml"])
 
@@ -169,10 +164,8 @@ REFUSED: list[tuple[Mapping[str, object], str]] = [
     ({"cluster": {"homes": ["us"]}}, "lacks the region eu"),
     ({"nodes": 4}, "set an odd number"),
     ({"join": ["a:7401"]}, "set firstNodeId"),
-    ({"cluster": {"create": True}}, "holdfast init"),
     ({"restore": {"node": 2}, "join": ["a:7401"]}, "starts a restored node alone"),
     ({"restore": {"node": 2}, "join": ["a:7401"], "firstNodeId": 4}, "omit restore"),
-    ({"restore": {"node": 2}, "image": {"tag": "0.9.0"}}, "with a newer image"),
     ({"gateway": {"config": ""}}, "set gateway.config"),
     ({"gateway": {"tokenSecret": ""}}, "set gateway.tokenSecret"),
     ({"gateway": {"tlsSecret": ""}}, "set gateway.tlsSecret"),

@@ -22,7 +22,6 @@ from support.waiting import wait_until
 pytestmark = pytest.mark.soak
 
 RELEASED = "8c27d07a"
-RELEASE_0_9_0 = "d6f51c84"
 VALUES: Object = {
     "image": {"repository": "holdfast", "tag": "1"},
     "cluster": {"id": "payments"},
@@ -297,13 +296,3 @@ def test_a_restored_node_stays_alone_and_gets_backups_without_tokens_in_an_upgra
     namespace.wait_for("1", ["holdfast-2"])
     assert "cannot change" in namespace.helm({}, check=False).stderr
     namespace.helm(merged(restored, {"backup": {"enabled": True, "claimName": "backups"}}))
-
-
-def test_an_upgrade_does_not_open_a_node_that_0_9_0_has_restored(namespace: Namespace, tmp_path: Path) -> None:
-    old, restored = chart_of(RELEASE_0_9_0, tmp_path), {"restore": {"node": 2}}
-    namespace.helm(restored, chart=old)
-    for flags in [[], ["--reuse-values"]]:
-        assert "finish the restore" in namespace.helm(restored, *flags, check=False).stderr
-    namespace.helm({"restore": {"node": 2, "sealed": True}}, chart=old)
-    namespace.helm(image("2"), "--reuse-values")
-    namespace.wait_for("2", ["holdfast-2"])

@@ -41,18 +41,8 @@
 {{- if $values.join }}
 {{- fail "restore.node starts a restored node alone: omit join, or omit restore in a release that adds nodes" }}
 {{- end }}
-{{- if and $.Release.IsInstall (regexMatch `^v?0\.[1-9]\b` ($values.image.tag | default "")) }}
-{{- fail "a program before 0.10.0 serves callers before the lost keys are sealed: run the restore and the node with a newer image" }}
-{{- end }}
-{{- /* Only this address keeps callers from a node that 0.9.0 has restored, and the upgrade would replace it. */}}
-{{- if contains `listen = "127.0.0.1:7400"` (lookup "v1" "ConfigMap" $.Release.Namespace $name | dig "data" "node.toml" "") }}
-{{- fail "this upgrade would admit callers before the lost keys are sealed: finish the restore with the chart of 0.9.0, up to restore.sealed=true" }}
-{{- end }}
 {{- end }}
 
-{{- if $values.cluster.create }}
-{{- fail "cluster.create no longer creates a cluster: omit it or set it to false, and run `holdfast init` in one pod of a new cluster (docs/guides/deploy/kubernetes.md)" }}
-{{- end }}
 {{- if and $values.join $regions }}
 {{- fail "a release with join adds nodes to a running cluster: omit cluster.regions" }}
 {{- end }}

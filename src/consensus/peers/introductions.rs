@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use super::{CLUSTER_HEADER, CallerRefused, Client, EARLIER_CLUSTER_HEADER, Peers, RunMismatch, TO_HEADER};
+use super::{CLUSTER_HEADER, CallerRefused, Client, LAST_RELEASE_HEADER, Peers, RunMismatch, TO_HEADER};
 use crate::base::limits;
 use crate::base::peer_proto::v1::{HelloReply, Introduction, Node};
 use crate::base::telemetry::metrics::{self, Hazard};
@@ -52,7 +52,7 @@ impl Peers {
         let Ok((_, disk)) = self.identify_caller(metadata) else {
             let meant = metadata.get(TO_HEADER).and_then(|to| to.to_str().ok()?.split_once('/'));
             if let Some((_, disk)) = meant.filter(|(number, _)| number.parse() == Ok(self.me.node_id)) {
-                let cluster = metadata.get(CLUSTER_HEADER).or_else(|| metadata.get(EARLIER_CLUSTER_HEADER));
+                let cluster = metadata.get(CLUSTER_HEADER).or_else(|| metadata.get(LAST_RELEASE_HEADER));
                 let is_same_cluster = cluster.is_some_and(|id| id == self.facts.cluster_id.as_str());
                 self.runs.check_predecessor(self.me.node_id, disk, is_same_cluster);
             }

@@ -63,7 +63,6 @@ impl Health<'_> {
         Vitals {
             partitions: region.partitions.iter().map(partition_vitals).collect(),
             round_trips_ms: voters.iter().filter_map(|voter| Some((*voter, self.round_trip_ms(*voter)?))).collect(),
-            times_voters: true,
             voters: voters.into_iter().collect(),
             recovering: !region.config().is_recovered(),
             lacks_root_key: region.protection().require_root_key().is_err(),

@@ -86,12 +86,6 @@ impl KeyService {
         Ok((served, claims))
     }
 
-    /// Whether a command may have a part of a story. A replica of an older program would drop it, and so differ from the
-    /// others.
-    pub(super) fn has_stories(&self) -> bool {
-        self.config.cluster_config().version.has_stories()
-    }
-
     /// Gives the signer the cluster keys that this node has applied.
     pub(crate) fn refresh_cluster_keys(&self) {
         let state = self.config.client.group().state();
@@ -199,7 +193,7 @@ impl KeyService {
             envelope: digest,
             retention_ms: call.retention_ms,
             answered_elsewhere: replicated.is_some(),
-            failure: call.envelope.failure().filter(|_| self.has_stories()),
+            failure: call.envelope.failure(),
         };
         let proposed = clock::monotonic();
         let reply = served.propose(&call.key, CommandKind::Complete(Box::new(complete)), bytes).await?;
@@ -260,7 +254,7 @@ impl KeyService {
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub(crate) async fn extend(&self, call: &ExtendCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
-        let (lease_ms, cause) = (call.lease_ms, call.cause.clone().filter(|_| self.has_stories()));
+        let (lease_ms, cause) = (call.lease_ms, call.cause.clone());
         self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms, cause }).await
     }
 
@@ -275,9 +269,8 @@ impl KeyService {
     ) -> Result<Located<GrantOutcome>, Failure> {
         let mut checkpoint = call.checkpoint.clone();
         let command = |token| {
-            let is_kept = self.config.cluster_config().version.keeps_sagas();
             let stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data);
-            checkpoint.saga_stage = stage.map(|stage| Box::new(SagaStage { is_kept, ..stage }));
+            checkpoint.saga_stage = stage.map(|stage| Box::new(SagaStage { is_kept: true, ..stage }));
             CommandKind::Checkpoint { token, checkpoint }
         };
         self.change_grant(&call.grant, until, command).await

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::{CallerDigest, EndpointName, Fingerprint, FingerprintMethod, HomeId};
+use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod, HomeId};
 use crate::base::limits;
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::region::admission::client_anomalies::KeyUse;
@@ -260,9 +260,9 @@ impl<'a> ReserveRun<'a> {
                 worker: RETRY_AS_WORKER.into(),
             };
         } else if let CommandKind::Reserve(reserve) = &mut command.kind {
-            reserve.fingerprint.owner = self.stored_owner();
+            reserve.fingerprint.owner = self.call.owner();
             reserve.worker = self.service.worker_of(call);
-            reserve.request = preview.is_none().then(|| self.stored_request()).transpose()?.flatten();
+            reserve.request = preview.is_none().then(|| self.stored_request()).transpose()?;
         }
         let is_new = record.is_none() && tokens.is_empty();
         let is_bound = record.as_ref().is_some_and(Record::is_bound);
@@ -319,7 +319,7 @@ impl<'a> ReserveRun<'a> {
     async fn ask(&mut self, served: &mut LeaderCall<'_>) -> Result<Found, Failure> {
         self.confirmed = None;
         let intent = Some(Intent {
-            fingerprint: Fingerprint { owner: self.stored_owner(), ..self.call.fingerprint.clone() },
+            fingerprint: Fingerprint { owner: self.call.owner(), ..self.call.fingerprint.clone() },
             endpoint: self.call.endpoint.clone(),
             terms: self.terms.policy.terms,
             at: self.partition.date(),
@@ -403,20 +403,12 @@ impl<'a> ReserveRun<'a> {
         Ok(outcome.map_or(Continue(Finding::Outdated), Break))
     }
 
-    /// The owner that a grant records. A replica of an older program would drop it, and so differ from the others.
-    fn stored_owner(&self) -> Option<CallerDigest> {
-        self.call.owner().filter(|_| self.service.config.cluster_config().version.has_owners())
-    }
-
     /// What the story of a grant records of its request.
-    fn stored_request(&self) -> Result<Option<RequestDetails>, Failure> {
-        if !self.service.has_stories() {
-            return Ok(None);
-        }
+    fn stored_request(&self) -> Result<RequestDetails, Failure> {
         let path = self.call.path.as_ref().map(EndpointName::as_str);
         let path = path.filter(|path| *path != JOB_PATH && !self.terms.is_outcome_only).unwrap_or_default();
         let plain = RequestDetails::new(path, &self.call.correlation_id);
-        self.partition.with_vault(|vault| vault.store_request(&self.call.key, plain)).map(Some)
+        self.partition.with_vault(|vault| vault.store_request(&self.call.key, plain))
     }
 
     /// How long the call may still wait, if it has found another attempt in flight.

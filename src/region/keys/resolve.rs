@@ -7,7 +7,7 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::{FencingToken, RecordKey};
 use crate::base::limits;
 use crate::region::calls::{Envelope, Located, OperatorVerdict, ResolveCall, ResolveOutcome};
-use crate::region::failure::{Cause, Failure, InvalidInput};
+use crate::region::failure::{Failure, InvalidInput};
 use crate::region::keys::KeyService;
 use crate::region::keys::granted_keys::reply_error;
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
@@ -33,14 +33,6 @@ impl KeyService {
         call: &ResolveCall,
         until: Monotonic,
     ) -> Result<Located<ResolveOutcome>, Failure> {
-        // Before the call is forwarded: a leader of an older program would take a correction for a first verdict.
-        match self.config.cluster_config().version {
-            version if call.corrects.is_none() || version.has_stories() => {}
-            _ if !self.config.is_recovered() => {
-                return Err(Cause::NotApplied("the version of the cluster".to_owned()).definite());
-            }
-            version => return Err(InvalidInput::NeedsUpgrade { version, lacks: "corrections of outcomes" }.into()),
-        }
         let mut served = self.lead_key_call(&call.key, until).await?;
         let outcome = match call.corrects {
             None => self.resolve_unknown(&mut served, call, until).await?,

@@ -142,7 +142,7 @@ async fn maintain_as_leader(
             );
         }
     }
-    if !accept_clock_jump && partition.homes.cluster_config().version.follows_elapsed_time() {
+    if !accept_clock_jump {
         if state.clock_held {
             propose(partition, LogOperation::FollowElapsedTime).await;
         }

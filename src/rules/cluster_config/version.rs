@@ -1,7 +1,7 @@
 //! The version of a cluster: which operations and rules its nodes use.
 //!
 //! The active version is part of the cluster configuration, so that it changes at one position of a log. A cluster at
-//! [`ClusterVersion::LAST_RELEASE`] or a later one keeps it until an operator raises it, and until then each node can return to the last
+//! [`ClusterVersion::LAST_RELEASE`] keeps it until an operator raises it, and until then each node can return to the last
 //! release. An earlier cluster raises itself. docs/internals/formats.md lists what each version adds.
 
 use std::fmt;
@@ -13,33 +13,13 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The version of a cluster whose configuration names none.
     pub const FIRST: Self = Self(10);
-    /// The earliest version in which this program serves. The last release serves in it too.
-    pub const LAST_RELEASE: Self = Self(16);
+    /// The version of the last release: the only earlier one in which this program serves.
+    pub const LAST_RELEASE: Self = Self(17);
     /// The newest version that this program knows.
     pub const NEWEST: Self = Self(18);
 
-    /// Whether every node stores the caller that a key belongs to.
-    pub(crate) const fn has_owners(self) -> bool {
-        self.0 >= 17
-    }
-
-    /// Whether every node stores the story of a key, and applies the correction of its answer.
-    pub(crate) const fn has_stories(self) -> bool {
-        self.0 >= 17
-    }
-
-    /// Whether every node knows the origin of positions, and the losses that wait for an operator.
+    /// Whether positions have an origin. The log of an old cluster may still have an entry that sets an earlier version.
     pub(crate) const fn has_losses(self) -> bool {
-        self.0 >= 17
-    }
-
-    /// Whether every node lets log time advance while a jump of the clock is not accepted.
-    pub(crate) const fn follows_elapsed_time(self) -> bool {
-        self.0 >= 17
-    }
-
-    /// Whether every node keeps the key of an unfinished saga beyond its retention.
-    pub(crate) const fn keeps_sagas(self) -> bool {
         self.0 >= 17
     }
 

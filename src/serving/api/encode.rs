@@ -43,7 +43,6 @@ pub(super) fn topology(topology: Topology, is_healthy: bool) -> v1::TopologyResp
         partitions: u32::try_from(topology.leaders.len()).unwrap_or(u32::MAX),
         nodes: nodes.collect(),
         leaders: topology.leaders.into_iter().map(Option::unwrap_or_default).collect(),
-        partial_requests: true,
         healthy: Some(is_healthy),
     }
 }

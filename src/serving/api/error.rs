@@ -475,7 +475,7 @@ fn failure_code(failure: &Failure) -> Code {
         Failure::Invalid(InvalidInput::Tenant(_)) => Code::TenantRefused,
         Failure::Invalid(InvalidInput::Policies(_)) => Code::PoliciesRefused,
         Failure::Invalid(
-            InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_) | InvalidInput::NeedsUpgrade { .. },
+            InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_),
         ) => Code::ChangeRefused,
         Failure::OtherMethod(_) | Failure::NotComparable { .. } => Code::RequestNotComparable,
         Failure::GrantUnknown => Code::GrantUnknown,
@@ -516,7 +516,7 @@ fn failure_field(failure: &Failure) -> Option<&'static str> {
         | Failure::NotComparable { .. }
         | Failure::GrantUnknown
         | Failure::Invalid(
-            InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_) | InvalidInput::NeedsUpgrade { .. },
+            InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_),
         )
         | Failure::Unavailable { .. } => None,
     }

@@ -1,6 +1,5 @@
 //! Queries on a tenant: lists of keys, watches and contracts. gRPC and HTTP/JSON both call these methods.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -27,23 +26,6 @@ use crate::router::Router;
 use crate::router::proto_convert::{fencing, key_state};
 use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::summary::{KeyFilter, KeySummary};
-
-/// Spelled out beside `*` in a contract. Middleware of 0.9.0 takes `*` for a name, and would replay a 201 without its `Location`.
-const USUAL_HEADERS: [&str; 13] = [
-    "access-control-allow-credentials",
-    "access-control-allow-origin",
-    "access-control-expose-headers",
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "etag",
-    "last-modified",
-    "link",
-    "location",
-    "vary",
-];
 
 /// For a key that waits for a person, and is not dated.
 pub(crate) const UNDATED: &str = "The store does not know the real time of this request, which may be later than shown.";
@@ -132,8 +114,6 @@ impl QueryService {
         let statuses = contract.own_statuses().map(|own| own.iter().copied().map(u32::from).collect());
         // The target is always covered, and is no header to the caller.
         let selected = contract.selection.headers().iter().filter(|name| !name.starts_with(':'));
-        let mut headers: BTreeSet<&str> = contract.headers.iter().map(String::as_str).collect();
-        headers.extend(USUAL_HEADERS.into_iter().filter(|name| contract.stores_header(name)));
         Ok(v1::Contract {
             policy: policy.map(|name| name.as_str().to_owned()).unwrap_or_default(),
             revision,
@@ -147,7 +127,7 @@ impl QueryService {
             retention_ms: contract.retention_ms,
             statuses: statuses.map(|statuses| v1::Statuses { statuses }),
             fingerprint_headers: selected.cloned().collect(),
-            headers: headers.into_iter().map(str::to_owned).collect(),
+            headers: contract.headers.iter().cloned().collect(),
             max_body_bytes: contract.max_body_bytes,
             path_prefixes: self.router.region().config().path_prefixes(&tenant, &endpoint)?,
             client_header: contract.client_header.clone().unwrap_or_default(),

@@ -49,8 +49,7 @@ class ThreeRegions:
             machine.run("systemctl daemon-reload")
         # 0.6.0 takes neither a socket from systemd nor a file of requests.
         *blocks, _drill = shell_blocks("guides/deploy/three-regions.md")
-        # 0.9.0 has no `init`.
-        script = "".join(blocks).replace("holdfast init --data-dir /var/lib/holdfast", "true")
+        script = "".join(blocks)
         dataclasses.replace(self.workstation, holdfast=program).run(script.replace(" holdfast-gateway.socket", ""))
 
     def store_old_orders(self, program: Path, mib: int) -> old_orders.OldOrders:

@@ -47,7 +47,6 @@ async fn keys_of_every_release_are_replayed() -> anyhow::Result<()> {
         let place = unpack(&archive_of(release))?;
         let mut node = place.start().run().await?;
         let version = match release {
-            "0.8.0" | "0.9.0" => ClusterVersion(16),
             "0.10.0" => ClusterVersion(17),
             _ => ClusterVersion::NEWEST,
         };

@@ -164,7 +164,6 @@ impl Region {
         let mut world = region.world();
         (world.start_within_ms, world.lease_ms) = (10_000, 30_000);
         world.topology = v1::TopologyResponse {
-            partial_requests: true,
             healthy: Some(true),
             partitions: 1,
             nodes: (1..)

@@ -434,7 +434,7 @@ pub(super) struct TopologyAnswer {
     nodes: Vec<TopologyNode>,
     /// The node number of each partition's leader, by partition. Null if it is unknown.
     leaders: Vec<Option<u64>>,
-    /// Whether `/healthz` of the answering node succeeds. Nodes before 0.9.0 lack this member, and `/v1/peek`.
+    /// Whether `/healthz` of the answering node succeeds.
     #[schema(required = false)]
     healthy: bool,
 }
