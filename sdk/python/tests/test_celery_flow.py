@@ -310,12 +310,12 @@ def test_a_held_task_runs_after_the_verdict(app: Any, client: Client, how: str) 
 
     base = idempotent_task(client, key=operator.itemgetter("id"), lease=1)
     options = {"bind": True, "shared": False, "autoretry_for": (OSError,), "default_retry_delay": 0, "max_retries": 0}
-    charge = app.task(name="charge", base=base, on_retry=on_retry, on_failure=on_failure, **options)(work)
+    charge = app.task(name="bill", base=base, on_retry=on_retry, on_failure=on_failure, **options)(work)
     with working(app):
         sent = charge.delay({"id": 7})
         eventually(lambda: failures or sum("OutcomeUnknown" in str(error) for error in waits) > 1)
         assert (sent.state, retries, failures) == ("RETRY", [0], [])
-        assert client.resolve_not_executed(eventually(lambda: claimed(client, "charge:7")), "test", "test")
+        assert client.resolve_not_executed(eventually(lambda: claimed(client, "bill:7")), "test", "test")
         assert (result_of(sent), retries, failures) == ({"id": 7}, [0, 0], [])
 
 
