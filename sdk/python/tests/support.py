@@ -86,13 +86,15 @@ def holdfast(folder: Path, *arguments: str, ahead: str | None = None) -> Generat
     """Runs `holdfast` until it serves, and returns the first address that it prints. Its clock may be `ahead`."""
     log, environment = folder / "holdfast.log", {**os.environ, "TMPDIR": str(folder)}
     if ahead:
-        # The program `faketime` would leave its shared memory behind when it is killed.
+        # The program `faketime` would stand between the test and the node, and pass no signal on.
         preload = subprocess.check_output(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"], text=True).strip()
-        environment |= {"LD_PRELOAD": preload, "FAKETIME": ahead}
-        environment |= {"FAKETIME_DONT_FAKE_MONOTONIC": "1", "FAKETIME_DISABLE_SHM": "1"}
+        environment |= {"LD_PRELOAD": preload, "FAKETIME": ahead, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     with background([os.environ["HOLDFAST_BIN"], *arguments], log, env=environment) as process:
         eventually(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None)
         assert process.poll() is None, log.read_text()
+        # libfaketime has opened these by now, and would leave them behind.
+        for name in ("faketime_shm", "sem.faketime_sem") if ahead else ():
+            Path(f"/dev/shm/{name}_{process.pid}").unlink(missing_ok=True)
         yield re.findall(r"127\.0\.0\.1:\d+", log.read_text())[0]
 
 

@@ -1,7 +1,7 @@
 // The delivery of a webhook that has not completed its key stays with the store, in every middleware.
 
 import assert from "node:assert/strict";
-import { writeFileSync } from "node:fs";
+import { rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import Stripe from "stripe";
@@ -127,12 +127,10 @@ test("an event that was held for an hour is acknowledged, and delivered again af
 
   // The program `faketime` would stand between this test and the node, and pass no signal on.
   const preload = (await run("faketime", ["-m", "-f", "+0", "printenv", "LD_PRELOAD"])).stdout.trim();
-  const later = await startNode(
-    `LD_PRELOAD=${preload}`,
-    "FAKETIME=+2h",
-    "FAKETIME_DONT_FAKE_MONOTONIC=1",
-    "FAKETIME_DISABLE_SHM=1",
-  );
+  const later = await startNode(`LD_PRELOAD=${preload}`, "FAKETIME=+2h", "FAKETIME_DONT_FAKE_MONOTONIC=1");
+  // libfaketime has opened these by now, and would leave them behind.
+  for (const name of ["faketime_shm", "sem.faketime_sem"])
+    rmSync(`/dev/shm/${name}_${later.child.pid}`, { force: true });
   await later.ctl("clock", "accept", "--reason", "test");
   const [bodies, verdicts, hosts] = [[] as string[], [] as string[], [] as string[]];
   for (const service of Object.values(SERVICES)) {
