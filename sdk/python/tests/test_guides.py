@@ -118,9 +118,9 @@ def test_the_wheel_works_in_an_empty_environment(wheel: Path, store: str, tmp_pa
     subprocess.run([*pip, "--quiet", "--constraint", PACKAGE / "requirements.txt", wheel], check=True)
     program = f"""if True:
         import importlib.metadata, importlib.resources
-        import holdfast_client.asgi, holdfast_client.httpx, holdfast_client.wsgi
+        import holdfast_client.asgi, holdfast_client.wsgi
         from holdfast_client import *
-        assert [need[:5] for need in importlib.metadata.requires("holdfast-client")] == ["httpx"]
+        assert all("extra ==" in need for need in importlib.metadata.requires("holdfast-client"))
         assert (importlib.resources.files("holdfast_client") / "py.typed").is_file()
         with Client("{store}", tenant="wheel") as client:
             print(*(client.run("k", Digest(b"1"), lambda _: Envelope(204)).status for _ in range(2)))
