@@ -73,7 +73,11 @@ fn batches(criterion: &mut Criterion) {
             registration: None,
         }))
     };
-    let batch = Batch { clock_unix_ms: 1_760_000_000_000, operations: (0..BATCH_OPERATIONS).map(operation).collect() };
+    let batch = Batch {
+        clock_unix_ms: 1_760_000_000_000,
+        is_dated: false,
+        operations: (0..BATCH_OPERATIONS).map(operation).collect(),
+    };
     let bytes = batch::encode(&batch);
     let mut group = criterion.benchmark_group("batch of 64");
     group.throughput(Throughput::Elements(BATCH_OPERATIONS as u64));

@@ -27,6 +27,7 @@ pub(crate) fn context() -> KeyContext {
         now: LogTime::from_unix_ms(1_760_000_000_000),
         key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: Some(1_759_999_999_000) },
         horizon_ms: None,
+        clock: None,
     }
 }
 

@@ -497,6 +497,18 @@ groups:
           description: "Their sender may never deliver them again. Resolve their keys, and run `holdfast ctl key redeliver`."
           runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
 
+      - alert: HoldfastSagasUnfinished
+        expr: >-
+          max by (tenant, endpoint) (holdfast_sagas_unfinished)
+          and max by (tenant, endpoint) (holdfast_oldest_unfinished_saga_age_seconds) > 3600
+        for: 1m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "unfinished sagas on {{ $labels.endpoint }} of {{ $labels.tenant }}: {{ $value }}"
+          description: Their work is done in part. Run a worker that recovers them, or resolve their keys.
+          runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+
       - alert: HoldfastKeysReused
         expr: sum by (tenant, endpoint) (increase(holdfast_modified_replay_alarms_total[15m])) > 0
         labels:

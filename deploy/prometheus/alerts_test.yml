@@ -354,6 +354,10 @@ tests:
         values: 3x70 stale
       - series: holdfast_oldest_kept_event_age_seconds{job="holdfast", instance="pay-1", tenant="shop", endpoint="hooks"}
         values: 0+60x70 stale
+      - series: holdfast_sagas_unfinished{job="holdfast", instance="pay-1", tenant="shop", endpoint="orders"}
+        values: 40x70 stale
+      - series: holdfast_oldest_unfinished_saga_age_seconds{job="holdfast", instance="pay-1", tenant="shop", endpoint="orders"}
+        values: 0+60x70 stale
     alert_rule_test:
       - { alertname: HoldfastWorkPaused, eval_time: 12m, exp_alerts: [] }
       - alertname: HoldfastWorkPaused
@@ -374,6 +378,16 @@ tests:
               description: Their sender may never deliver them again. Resolve their keys, and run `holdfast ctl key redeliver`.
               runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
       - { alertname: HoldfastEventsKept, eval_time: 80m, exp_alerts: [] }
+      - { alertname: HoldfastSagasUnfinished, eval_time: 59m, exp_alerts: [] }
+      - alertname: HoldfastSagasUnfinished
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: { severity: ticket, tenant: shop, endpoint: orders }
+            exp_annotations:
+              summary: "unfinished sagas on orders of shop: 40"
+              description: Their work is done in part. Run a worker that recovers them, or resolve their keys.
+              runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+      - { alertname: HoldfastSagasUnfinished, eval_time: 80m, exp_alerts: [] }
 
   - name: a review that becomes overdue and is then signed, which one node does not learn
     interval: 1m

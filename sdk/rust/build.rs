@@ -12,7 +12,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("holdfast_v1.bin"), prost_bytes(&descriptors))?;
-    tonic_prost_build::configure().bytes(".").btree_map(".holdfast.v1.EndpointTraffic").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".holdfast.v1.EndpointTraffic")
+        // They are rare, and would enlarge the calls and answers that every request moves.
+        .boxed(".holdfast.v1.SessionCall.call.keep")
+        .boxed(".holdfast.v1.Record.delivery")
+        .compile_fds(descriptors)?;
     let generated = out.join("holdfast.v1.rs");
     std::fs::write(&generated, with_default_bodies(&std::fs::read_to_string(&generated)?))?;
     Ok(())

@@ -234,7 +234,7 @@ impl Fixture {
             configs: vec![pb::VoterSet { node_ids: vec![LEADER] }],
             nodes: vec![node(1), node(LEADER)],
         };
-        let batch = Batch { clock_unix_ms: clock::wall_unix_ms(), operations };
+        let batch = Batch { clock_unix_ms: clock::wall_unix_ms(), is_dated: false, operations };
         let payloads =
             [pb::entry::Payload::Membership(membership), pb::entry::Payload::Batch(codec::batch::encode(&batch))];
         let at = |index| pb::LogId { term: TERM, node_id: LEADER, index };

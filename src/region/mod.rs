@@ -120,8 +120,12 @@ impl Region {
         let (mut partitions, voters) = (Vec::new(), Arc::new(RemoteVoters::new(Arc::clone(&peers))));
         let slots: Vec<Arc<LeaderSlot>> = settings.partitions.all().map(|_| Arc::default()).collect();
         let stores = settings.partitions.all().map(|id| store.group(GroupId::regional(id)));
-        let pauses = Arc::default();
-        let groups = stores.zip(slots.iter().map(|slot| slot.hooks(Arc::clone(&pauses)))).collect();
+        let pauses = Arc::<admission::pauses::NodePauses>::default();
+        let hooks = slots.iter().map(|slot| {
+            let pauses = Arc::clone(&pauses);
+            slot.hooks(move |changes| pauses.observe(changes))
+        });
+        let groups = stores.zip(hooks).collect();
         for (group, slot) in Group::start_all(groups, &settings.group, log, &peers, tasks).await?.into_iter().zip(slots)
         {
             let me = (&settings.region, settings.single_region_until());

@@ -319,7 +319,7 @@ impl Call for KeepCall {
     fn to_message(&self) -> ForwardCall {
         let kind = if self.is_signed { v1::WorkKind::SignedWebhook } else { v1::WorkKind::UnverifiedWebhook };
         let reserve = Some(v1::ReserveRequest { kind: kind.into(), ..reserve_request(&self.reserve) });
-        message(Message::Keep(v1::KeepRequest { reserve, delivery: Some(delivery(self.delivery.clone())) }))
+        message(Message::Keep(Box::new(v1::KeepRequest { reserve, delivery: Some(delivery(self.delivery.clone())) })))
     }
 
     fn parse_answer(answer: ForwardAnswer) -> Option<v1::KeepResponse> {
@@ -328,7 +328,7 @@ impl Call for KeepCall {
     }
 
     fn approximate_bytes(&self) -> usize {
-        prost::Message::encoded_len(&self.delivery).saturating_add(FRAME_BYTES)
+        crate::storage::codec::delivery::encoded_len(&self.delivery).saturating_add(FRAME_BYTES)
     }
 }
 

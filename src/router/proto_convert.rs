@@ -191,7 +191,7 @@ fn record(found: KeyDetails) -> v1::Record {
         began_at_unix_ms: found.began_at.map_or(0, LogTime::unix_ms),
         cause: found.cause.unwrap_or_default(),
         revision: found.revision,
-        delivery: found.delivery.map(delivery),
+        delivery: found.delivery.map(delivery).map(Box::new),
         acknowledged: found.is_acknowledged,
         dated: found.is_dated,
         state: key_state(found.state),

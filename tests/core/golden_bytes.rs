@@ -113,7 +113,7 @@ fn batches() {
     let full = samples::full_batch();
     frozen("batch-v1", &full, &batch::encode(&full), decode);
     for operation in &full.operations {
-        let one = batch::Batch { clock_unix_ms: 0, operations: vec![operation.clone()] };
+        let one = batch::Batch { clock_unix_ms: 0, is_dated: false, operations: vec![operation.clone()] };
         assert_eq!(decode(&batch::encode(&one)).ok(), Some(one));
     }
     let late = samples::late_complete();
@@ -122,10 +122,11 @@ fn batches() {
     frozen("batch-v1-restored", &restored, &batch::encode(&restored), decode);
     let claims = samples::claims_batch();
     frozen("batch-v1-claims", &claims, &batch::encode(&claims), decode);
-    let elapsed = batch::Batch { clock_unix_ms: 7, operations: vec![batch::LogOperation::FollowElapsedTime] };
+    let elapsed =
+        batch::Batch { clock_unix_ms: 7, is_dated: false, operations: vec![batch::LogOperation::FollowElapsedTime] };
     frozen("batch-v1-elapsed", &elapsed, &batch::encode(&elapsed), decode);
     // An empty batch at time 0 has no fields, so it needs no file.
-    let minimal = batch::Batch { clock_unix_ms: 0, operations: Vec::new() };
+    let minimal = batch::Batch { clock_unix_ms: 0, is_dated: false, operations: Vec::new() };
     assert_eq!(decode(&batch::encode(&minimal)).ok(), Some(minimal));
 }
 
@@ -138,7 +139,11 @@ fn operations_in_a_row_share_the_names_that_are_the_same() {
         }
         operation
     };
-    let batch = batch::Batch { clock_unix_ms: 1, operations: ["acme", "acme", "other", "acme"].map(of).to_vec() };
+    let batch = batch::Batch {
+        clock_unix_ms: 1,
+        is_dated: false,
+        operations: ["acme", "acme", "other", "acme"].map(of).to_vec(),
+    };
     let read = batch::decode(batch::encode(&batch)).expect("the batch decodes");
     assert_eq!(read, batch);
     let tenant = |at: usize| {

@@ -8,7 +8,7 @@ use crate::golden_bytes::frozen;
 #[test]
 fn a_jump_of_the_clock_keeps_its_bytes() {
     let accept = LogOperation::AcceptClock { up_to_unix_ms: 9_000_000, delays_expiry: true, signature: None };
-    let batch = Batch { clock_unix_ms: 0, operations: vec![accept] };
+    let batch = Batch { clock_unix_ms: 0, is_dated: false, operations: vec![accept] };
     frozen("batch-v1-clock-jump", &batch, &batch::encode(&batch), |from| batch::decode(from.to_vec().into()));
 
     let clock_jumps = vec![pb::ClockJump { skipped_ms: 8_000_000, last_deadline_unix_ms: 7_000 }];

@@ -56,6 +56,6 @@ fn keys_cleanups_and_ciphertexts() {
     let encrypted = vault.replacement(&key, &StoredPayload::checkpoint(&samples::point()), later).unwrap().unwrap();
     operations.push(LogOperation::Rewrite(vec![KeyRewrite { key, replacements: vec![erased, encrypted] }]));
     operations.push(LogOperation::ForgetKeyring);
-    let batch = Batch { clock_unix_ms: 0, operations };
+    let batch = Batch { clock_unix_ms: 0, is_dated: false, operations };
     frozen("batch-v1-protection", &batch, &batch::encode(&batch), |from| batch::decode(copy(from)));
 }

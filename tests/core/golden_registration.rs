@@ -122,7 +122,8 @@ fn global_operations() -> Vec<LogOperation> {
 
 #[test]
 fn operations() {
-    let batch = Batch { clock_unix_ms: AT, operations: [regional_operations(), global_operations()].concat() };
+    let batch =
+        Batch { clock_unix_ms: AT, is_dated: false, operations: [regional_operations(), global_operations()].concat() };
     frozen("batch-v1-registration", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
 }
 
@@ -143,7 +144,7 @@ fn presumed_grants() {
         envelope: Bytes::new(),
     };
     let operations = vec![LogOperation::Registration(Box::new(cast)), LogOperation::Key(Box::new(presume))];
-    let batch = Batch { clock_unix_ms: AT, operations };
+    let batch = Batch { clock_unix_ms: AT, is_dated: false, operations };
     frozen("batch-v1-presumed", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
     let mut presumed = samples::minimal_record();
     presumed.add_event(at, EventKind::Presumed, samples::token(0), "");
@@ -158,7 +159,7 @@ fn operations_of_a_restore() {
     let kind = ConfigChange::ChangeRegion { name: region("us"), change: RegionChange::Survive, made: Regions::new() };
     let config = ConfigCommand { signature: signature(), kind };
     let operations = vec![LogOperation::Global(Box::new(global)), LogOperation::Config(Box::new(config))];
-    let batch = Batch { clock_unix_ms: 0, operations };
+    let batch = Batch { clock_unix_ms: 0, is_dated: false, operations };
     frozen("batch-v1-survivor", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
 }
 

@@ -25,6 +25,7 @@ fn story(ending: Ending) -> Box<Story> {
         request,
         ending,
         worker: None,
+        dated_at: None,
     })
 }
 

@@ -14,7 +14,7 @@ fn the_move_of_a_tenant_keeps_its_bytes() {
     let (name, mut tenant) = samples::kept_tenant();
     let kind = ConfigChange::MoveTenant { name: name.clone(), part: part(true) };
     let command = ConfigCommand { signature: samples::signature(), kind };
-    let batch = Batch { clock_unix_ms: 0, operations: vec![LogOperation::Config(Box::new(command))] };
+    let batch = Batch { clock_unix_ms: 0, is_dated: false, operations: vec![LogOperation::Config(Box::new(command))] };
     frozen("batch-v1-tenant-move", &batch, &batch::encode(&batch), |from| batch::decode(from.to_vec().into()));
 
     tenant.last_move = Some(part(false));

@@ -50,7 +50,7 @@ fn reports() {
         is_last: true,
         endpoints: endpoints().into_iter().zip([Counts::default(), Counts::default(), counts()]).collect(),
     };
-    let batch = Batch { clock_unix_ms: AT, operations: vec![LogOperation::Traffic(Arc::new(report))] };
+    let batch = Batch { clock_unix_ms: AT, is_dated: false, operations: vec![LogOperation::Traffic(Arc::new(report))] };
     frozen("batch-v1-traffic", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
 }
 

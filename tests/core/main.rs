@@ -17,6 +17,7 @@
 mod coverage;
 mod golden_bytes;
 mod golden_clock_jumps;
+mod golden_dates;
 mod golden_deliveries;
 mod golden_ended;
 mod golden_losses;

@@ -19,7 +19,6 @@ use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast::rules::reservation::command::{
     ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve,
 };
-use holdfast::rules::reservation::delivery::KeptDelivery;
 use holdfast::rules::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, Homing, OnLapse, Phase, Record, StoredAnswer,
 };
@@ -106,6 +105,7 @@ pub(crate) fn full_record() -> Record {
             envelope: digest(0xe1),
             completed_at: LogTime::from_unix_ms(AT),
             expires_at: LogTime::from_unix_ms(AT + 86_400_000),
+            lag_ms: 0,
         }),
         idle_expires_at: Some(LogTime::from_unix_ms(AT + 1)),
         history: kinds
@@ -207,14 +207,14 @@ pub(crate) fn late_complete() -> Batch {
     {
         complete.answered_elsewhere = true;
     }
-    Batch { clock_unix_ms: AT, operations: vec![operation] }
+    Batch { clock_unix_ms: AT, is_dated: false, operations: vec![operation] }
 }
 
 /// The entry with which a restored region begins.
 pub(crate) fn restored() -> Batch {
     let hides_until = LogTime::from_unix_ms(AT + 86_400_000);
     let open = LogOperation::Open { home: home(), epoch: Epoch(AT / 1_000), incarnation: AT / 1_000, hides_until };
-    Batch { clock_unix_ms: 0, operations: vec![open] }
+    Batch { clock_unix_ms: 0, is_dated: false, operations: vec![open] }
 }
 
 fn resolve(verdict: KeyVerdict, envelope: &'static [u8]) -> LogOperation {
@@ -225,7 +225,11 @@ fn resolve(verdict: KeyVerdict, envelope: &'static [u8]) -> LogOperation {
 /// Claims with the scopes that version 11 of a cluster adds.
 pub(crate) fn claims_batch() -> Batch {
     let claim = |scope| on_key(CommandKind::Claim { scope, nonce: None, lease_ms: None, worker: "w".into() }, b"");
-    Batch { clock_unix_ms: AT, operations: vec![claim(ClaimScope::Lapsed), claim(ClaimScope::Unfinished)] }
+    Batch {
+        clock_unix_ms: AT,
+        is_dated: false,
+        operations: vec![claim(ClaimScope::Lapsed), claim(ClaimScope::Unfinished)],
+    }
 }
 
 /// Every operation, and every command with its optional fields set and not.
@@ -270,6 +274,7 @@ pub(crate) fn full_batch() -> Batch {
             LogOperation::Open { home: home(), epoch: Epoch(4), incarnation: 2, hides_until: LogTime::default() },
             LogOperation::RotateClusterKey { key_id: 2, secret: [0x5e; 32], signature: None },
         ],
+        is_dated: false,
     }
 }
 
@@ -326,8 +331,11 @@ pub(crate) fn vote() -> pb::Vote {
 /// An entry of each kind: blank, a batch, a membership.
 pub(crate) fn entries() -> [pb::Entry; 3] {
     use pb::entry::Payload;
-    let batch =
-        holdfast::storage::codec::batch::encode(&Batch { clock_unix_ms: AT, operations: vec![LogOperation::Tick] });
+    let batch = holdfast::storage::codec::batch::encode(&Batch {
+        clock_unix_ms: AT,
+        is_dated: false,
+        operations: vec![LogOperation::Tick],
+    });
     let entry = |index, payload| pb::Entry { log_id: Some(log_id(index)), payload: Some(payload) };
     [
         entry(4, Payload::Blank(pb::Blank {})),
@@ -432,7 +440,7 @@ pub(crate) fn control_batch(limits: LimitChanges) -> Batch {
         signature: Some(signature()),
     });
     operations.push(LogOperation::RotateClusterKey { key_id: 3, secret: [0x5f; 32], signature: Some(signature()) });
-    Batch { clock_unix_ms: AT, operations }
+    Batch { clock_unix_ms: AT, is_dated: false, operations }
 }
 
 /// The registration of a region that was added later.
@@ -463,7 +471,7 @@ pub(crate) fn regions_batch() -> Batch {
             holdfast::rules::multi_region::GlobalCommand::LetAct { home: home.clone(), region: name.clone(), may };
         operations.push(LogOperation::Global(Box::new(GlobalOperation { command, envelopes: Vec::new() })));
     }
-    Batch { clock_unix_ms: AT, operations }
+    Batch { clock_unix_ms: AT, is_dated: false, operations }
 }
 
 /// A batch that declares a draining region lost.
@@ -472,7 +480,7 @@ pub(crate) fn given_up_batch() -> Batch {
     let made = Regions::from([(name.clone(), RegionEntry { is_declared_lost: true, ..registered })]);
     let kind = cluster_config::ConfigChange::ChangeRegion { name, change: regions::RegionChange::DeclareLost, made };
     let command = cluster_config::ConfigCommand { signature: signature(), kind };
-    Batch { clock_unix_ms: AT, operations: vec![LogOperation::Config(Box::new(command))] }
+    Batch { clock_unix_ms: AT, is_dated: false, operations: vec![LogOperation::Config(Box::new(command))] }
 }
 
 /// A batch that sets failover to manual, then to automatic.
@@ -481,14 +489,14 @@ pub(crate) fn failover_batch() -> Batch {
         let kind = cluster_config::ConfigChange::SetFailover(failover);
         LogOperation::Config(Box::new(cluster_config::ConfigCommand { signature: signature(), kind }))
     };
-    Batch { clock_unix_ms: AT, operations: [Failover::Manual, Failover::Automatic].map(set).to_vec() }
+    Batch { clock_unix_ms: AT, is_dated: false, operations: [Failover::Manual, Failover::Automatic].map(set).to_vec() }
 }
 
 /// A batch that raises the active version.
 pub(crate) fn version_batch() -> Batch {
     let kind = cluster_config::ConfigChange::SetVersion(ClusterVersion(11));
     let command = cluster_config::ConfigCommand { signature: signature(), kind };
-    Batch { clock_unix_ms: AT, operations: vec![LogOperation::Config(Box::new(command))] }
+    Batch { clock_unix_ms: AT, is_dated: false, operations: vec![LogOperation::Config(Box::new(command))] }
 }
 
 /// A token of one tenant, and a certificate name of all.
@@ -526,7 +534,7 @@ pub(crate) fn credentials_batch() -> Batch {
     ];
     let operation =
         |kind| LogOperation::Config(Box::new(cluster_config::ConfigCommand { signature: signature(), kind }));
-    Batch { clock_unix_ms: AT, operations: kinds.map(operation).to_vec() }
+    Batch { clock_unix_ms: AT, is_dated: false, operations: kinds.map(operation).to_vec() }
 }
 
 /// The limits that apply to all regions.
@@ -544,13 +552,17 @@ pub(crate) fn bounds_batch() -> Batch {
         let kind = cluster_config::ConfigChange::SetBounds(changes);
         LogOperation::Config(Box::new(cluster_config::ConfigCommand { signature: signature(), kind }))
     };
-    Batch { clock_unix_ms: AT, operations: [all, one].map(set).to_vec() }
+    Batch { clock_unix_ms: AT, is_dated: false, operations: [all, one].map(set).to_vec() }
 }
 
 /// A batch with which the only region prepares for others.
 pub(crate) fn spanning_batch() -> Batch {
     let row = (Bytes::from_static(b"\x82acme"), Bytes::from_static(b"\x01tenant"));
-    Batch { clock_unix_ms: AT, operations: vec![LogOperation::PrepareExpansion, LogOperation::CopyConfig(vec![row])] }
+    Batch {
+        clock_unix_ms: AT,
+        is_dated: false,
+        operations: vec![LogOperation::PrepareExpansion, LogOperation::CopyConfig(vec![row])],
+    }
 }
 
 pub(crate) fn revision() -> (u32, Revision, Vec<PolicySource>) {
@@ -575,17 +587,5 @@ pub(crate) fn audit() -> AuditEntry {
         action: AuditAction::SetPolicies,
         target: "revision 4".to_owned(),
         detail: "changed charges".to_owned(),
-    }
-}
-
-/// A delivery whose data is its body.
-pub(crate) fn delivery(body: &str) -> KeptDelivery {
-    KeptDelivery {
-        data: body.as_bytes().into(),
-        is_protected: false,
-        stored_at: LogTime::default(),
-        since: LogTime::default(),
-        body: Digest::of(body.as_bytes()),
-        is_acknowledged: false,
     }
 }

@@ -30,10 +30,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use holdfast::base::ids::{EndpointName, Epoch, FencingToken};
+use holdfast::base::ids::{Digest, EndpointName, Epoch, FencingToken};
 use holdfast::base::time::LogTime;
 use holdfast::rules::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
-use holdfast::rules::reservation::delivery::Keep;
+use holdfast::rules::reservation::delivery::{Keep, KeptDelivery};
 use holdfast::rules::reservation::presume::{Intent, Presume};
 use holdfast::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 use holdfast::rules::reservation::saga_stage::SagaStage;
@@ -322,7 +322,7 @@ impl Arguments {
             "presume" => CommandKind::Presume(Box::new(self.presume(at))),
             "keep" => CommandKind::Keep(Box::new(Keep {
                 fingerprint: fingerprint(&self.request()),
-                delivery: crate::samples::delivery(&self.needed("body")),
+                delivery: delivery(&self.needed("body")),
                 is_signed: self.text("unverified").is_none(),
             })),
             "void" => CommandKind::Void { token: self.token() },
@@ -335,4 +335,11 @@ impl Arguments {
 fn token(text: &str) -> Option<FencingToken> {
     let (epoch, sequence) = text.split_once('.')?;
     Some(FencingToken { epoch: Epoch(epoch.parse().ok()?), sequence: sequence.parse().ok()? })
+}
+
+/// A delivery whose data is its body.
+fn delivery(body: &str) -> KeptDelivery {
+    let (data, at) = (body.as_bytes().into(), LogTime::default());
+    let body = Digest::of(body.as_bytes());
+    KeptDelivery { data, is_protected: false, stored_at: at, since: at, body, is_acknowledged: false }
 }

@@ -79,6 +79,7 @@ impl World {
             now: self.now,
             key: self.facts_of(key),
             horizon_ms: self.horizon(endpoint),
+            clock: None,
         }
     }
 

@@ -147,6 +147,33 @@ async fn a_verdict_or_a_failure_is_corrected_and_a_success_is_not() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinished_sagas_are_counted_and_ended_at_once() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let mut node = server(&place, "")?.run().await?;
+    let client = Client::grpc(node.address())?;
+    for key in (0..40).map(|number| format!("saga-{number}")) {
+        let token = begin(&client, "orders", &key, 60_000).await?.token;
+        let data = r#"{"v":1,"input":null,"steps":[{"name":"charge"}]}"#.into();
+        let checkpoint = Some(api::CheckpointData { name: "saga:order".to_owned(), data });
+        let (tenant, key) = (key_calls::TENANT.to_owned(), key.as_str());
+        let request = api::CheckpointRequest { tenant, key: key.to_owned(), token: token.clone(), checkpoint };
+        ensure!(client.checkpoint(request).await.is_ok());
+        ensure!(key_calls::release(&client, key, &token).await == Ok(Ok(())));
+    }
+    fill(node.address(), "pay", 0..1, None).await?;
+    until_held(node.address(), |keys| keys == 1.0).await?;
+    let unfinished = async |address| anyhow::Ok(Scraped::of(address).await?.sum("holdfast_sagas_unfinished"));
+    ensure!(unfinished(node.address()).await? == 40.0);
+    node.kill()?;
+    let node = server(&place, "")?.run().await?;
+    ensure!(unfinished(node.address()).await? == 40.0);
+    let run = resolve_all(node.address(), &format!("--sagas --executed-status 502 {SIGNED}"))?;
+    ensure!(result_of(run).await? == (Some(0), 40, 0));
+    ensure!(unfinished(node.address()).await? == 0.0 && held(node.address()).await? == 1.0);
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_verdict_on_many_keys_takes_those_that_match() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let node = server(&place, "")?.run().await?;

@@ -37,6 +37,7 @@ pub(crate) struct ReserveCall {
     wait_ms: Option<u32>,
     endpoint: String,
     client_version: String,
+    is_repeatable: bool,
 }
 
 impl ReserveCall {
@@ -44,11 +45,25 @@ impl ReserveCall {
     pub(crate) fn new(key: &str, nonce: u64) -> Self {
         let endpoint = payload::ENDPOINT.to_owned();
         let client_version = "it/1".to_owned();
-        Self { key: key.to_owned(), nonce, request: 0, lease_ms: LONG_MS, wait_ms: None, endpoint, client_version }
+        Self {
+            key: key.to_owned(),
+            nonce,
+            request: 0,
+            lease_ms: LONG_MS,
+            wait_ms: None,
+            endpoint,
+            client_version,
+            is_repeatable: true,
+        }
     }
 
     pub(crate) fn lease_ms(self, lease_ms: u32) -> Self {
         Self { lease_ms, ..self }
+    }
+
+    /// Its work is not safe to repeat, so that a failure holds the key.
+    pub(crate) fn once(self) -> Self {
+        Self { is_repeatable: false, ..self }
     }
 
     pub(crate) fn wait_ms(self, wait_ms: u32) -> Self {
@@ -78,7 +93,7 @@ impl ReserveCall {
             client_version: self.client_version.clone(),
             lease_ms: Some(self.lease_ms),
             wait_ms: self.wait_ms,
-            repeatable: true,
+            repeatable: self.is_repeatable,
             ..Default::default()
         }
     }

@@ -108,9 +108,7 @@ async fn check_release(node: SocketAddr, prefix: &str, release: &str, version: u
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_node_of_a_release_has_all_its_keys_before_and_after_the_upgrade() -> anyhow::Result<()> {
-    for (release, version, active) in
-        [("0.9.0", 10, 18), ("0.9.0", 16, 18), ("0.10.0", 16, 18), ("0.10.0", 17, 17)]
-    {
+    for (release, version, active) in [("0.9.0", 10, 18), ("0.9.0", 16, 18), ("0.10.0", 16, 18), ("0.10.0", 17, 17)] {
         let place = unpack(&archive_of(&format!("{release}-killed-{version}")))?;
         let mut node = place.start().run().await?;
         ensure!(ctl(&node, "upgrade", 0)?.contains(&format!("active version: {active}")), "{release} at {version}");

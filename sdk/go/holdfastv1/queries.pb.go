@@ -211,6 +211,8 @@ type KeySummary struct {
 	Cause           string                 `protobuf:"bytes,10,opt,name=cause,proto3" json:"cause,omitempty"`
 	Revision        *uint32                `protobuf:"varint,11,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	Kept            bool                   `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
+	Dated           bool                   `protobuf:"varint,13,opt,name=dated,proto3" json:"dated,omitempty"`
+	Failed          bool                   `protobuf:"varint,14,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -325,6 +327,20 @@ func (x *KeySummary) GetRevision() uint32 {
 func (x *KeySummary) GetKept() bool {
 	if x != nil {
 		return x.Kept
+	}
+	return false
+}
+
+func (x *KeySummary) GetDated() bool {
+	if x != nil {
+		return x.Dated
+	}
+	return false
+}
+
+func (x *KeySummary) GetFailed() bool {
+	if x != nil {
+		return x.Failed
 	}
 	return false
 }
@@ -724,7 +740,7 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\x06_limit\"S\n" +
 	"\x10ListKeysResponse\x12+\n" +
 	"\x04keys\x18\x01 \x03(\v2\x17.holdfast.v1.KeySummaryR\x04keys\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\xba\x03\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\xe8\x03\n" +
 	"\n" +
 	"KeySummary\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
@@ -739,7 +755,9 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\x05cause\x18\n" +
 	" \x01(\tR\x05cause\x12\x1f\n" +
 	"\brevision\x18\v \x01(\rH\x00R\brevision\x88\x01\x01\x12\x12\n" +
-	"\x04kept\x18\f \x01(\bR\x04keptB\v\n" +
+	"\x04kept\x18\f \x01(\bR\x04kept\x12\x14\n" +
+	"\x05dated\x18\r \x01(\bR\x05dated\x12\x16\n" +
+	"\x06failed\x18\x0e \x01(\bR\x06failedB\v\n" +
 	"\t_revision\"j\n" +
 	"\x10WatchKeysRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +

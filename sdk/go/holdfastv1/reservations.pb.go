@@ -2879,6 +2879,7 @@ type Record struct {
 	Revision           *uint32                `protobuf:"varint,19,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	Delivery           *Request               `protobuf:"bytes,20,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	Acknowledged       bool                   `protobuf:"varint,21,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	Dated              bool                   `protobuf:"varint,22,opt,name=dated,proto3" json:"dated,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -3056,6 +3057,13 @@ func (x *Record) GetDelivery() *Request {
 func (x *Record) GetAcknowledged() bool {
 	if x != nil {
 		return x.Acknowledged
+	}
+	return false
+}
+
+func (x *Record) GetDated() bool {
+	if x != nil {
+		return x.Dated
 	}
 	return false
 }
@@ -4503,14 +4511,13 @@ func (*TopologyRequest) Descriptor() ([]byte, []int) {
 }
 
 type TopologyResponse struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Partitions      uint32                 `protobuf:"varint,1,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	Nodes           []*TopologyNode        `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Leaders         []uint64               `protobuf:"varint,3,rep,packed,name=leaders,proto3" json:"leaders,omitempty"`
-	PartialRequests bool                   `protobuf:"varint,4,opt,name=partial_requests,json=partialRequests,proto3" json:"partial_requests,omitempty"`
-	Healthy         *bool                  `protobuf:"varint,5,opt,name=healthy,proto3,oneof" json:"healthy,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Partitions    uint32                 `protobuf:"varint,1,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Nodes         []*TopologyNode        `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Leaders       []uint64               `protobuf:"varint,3,rep,packed,name=leaders,proto3" json:"leaders,omitempty"`
+	Healthy       *bool                  `protobuf:"varint,5,opt,name=healthy,proto3,oneof" json:"healthy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopologyResponse) Reset() {
@@ -4562,13 +4569,6 @@ func (x *TopologyResponse) GetLeaders() []uint64 {
 		return x.Leaders
 	}
 	return nil
-}
-
-func (x *TopologyResponse) GetPartialRequests() bool {
-	if x != nil {
-		return x.PartialRequests
-	}
-	return false
 }
 
 func (x *TopologyResponse) GetHealthy() bool {
@@ -4831,7 +4831,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06Unused\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x18\n" +
 	"\ahealthy\x18\x02 \x01(\bR\ahealthy\x12\x1a\n" +
-	"\breleased\x18\x03 \x01(\bR\breleased\"\xd4\x06\n" +
+	"\breleased\x18\x03 \x01(\bR\breleased\"\xea\x06\n" +
 	"\x06Record\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12/\n" +
@@ -4856,7 +4856,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x0ecorrelation_id\x18\x12 \x01(\tR\rcorrelationId\x12\x1f\n" +
 	"\brevision\x18\x13 \x01(\rH\x00R\brevision\x88\x01\x01\x120\n" +
 	"\bdelivery\x18\x14 \x01(\v2\x14.holdfast.v1.RequestR\bdelivery\x12\"\n" +
-	"\facknowledged\x18\x15 \x01(\bR\facknowledgedB\v\n" +
+	"\facknowledged\x18\x15 \x01(\bR\facknowledged\x12\x14\n" +
+	"\x05dated\x18\x16 \x01(\bR\x05datedB\v\n" +
 	"\t_revision\"\x86\x01\n" +
 	"\x05Event\x12\x1c\n" +
 	"\n" +
@@ -4959,17 +4960,16 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x0eretry_after_ms\x18\x04 \x01(\rR\fretryAfterMs\x12\x1b\n" +
 	"\tgrpc_code\x18\x05 \x01(\rR\bgrpcCode\x12\x16\n" +
 	"\x06leader\x18\x06 \x01(\x04R\x06leader\"\x11\n" +
-	"\x0fTopologyRequest\"\xd3\x01\n" +
+	"\x0fTopologyRequest\"\xae\x01\n" +
 	"\x10TopologyResponse\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
 	"partitions\x12/\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x19.holdfast.v1.TopologyNodeR\x05nodes\x12\x18\n" +
-	"\aleaders\x18\x03 \x03(\x04R\aleaders\x12)\n" +
-	"\x10partial_requests\x18\x04 \x01(\bR\x0fpartialRequests\x12\x1d\n" +
+	"\aleaders\x18\x03 \x03(\x04R\aleaders\x12\x1d\n" +
 	"\ahealthy\x18\x05 \x01(\bH\x00R\ahealthy\x88\x01\x01B\n" +
 	"\n" +
-	"\b_healthy\"A\n" +
+	"\b_healthyJ\x04\b\x04\x10\x05\"A\n" +
 	"\fTopologyNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress*x\n" +

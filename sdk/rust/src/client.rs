@@ -381,7 +381,7 @@ impl Client {
     #[cfg(feature = "tower")]
     pub(crate) async fn keep(&self, reserve: Reserve, delivery: v1::Request) -> Result<bool, Error> {
         let sending = CallOptions::on(self.partition(&reserve.request.tenant, &reserve.request.key));
-        let call = Call::Keep(v1::KeepRequest { reserve: Some(reserve.request), delivery: Some(delivery) });
+        let call = Call::Keep(Box::new(v1::KeepRequest { reserve: Some(reserve.request), delivery: Some(delivery) }));
         let answer = self.call(call, sending).await?.response;
         Ok(matches!(answer, Answer::Keep(v1::KeepResponse { acknowledge: true, .. })))
     }

@@ -46,6 +46,7 @@ pub(crate) use self::date::imf_fixdate;
 pub use self::disposition::{Disposition, Grace, Interruption, TriedBefore};
 #[cfg(feature = "tower")]
 pub use self::ending::RetryGets;
+#[cfg(feature = "tower")]
 pub(crate) use self::ending::{Ending, Reply};
 #[cfg(feature = "tower")]
 pub(crate) use self::grpc_web::status_fields as web_status_fields;

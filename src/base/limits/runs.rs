@@ -12,9 +12,6 @@ pub const SAVE_MARKS_MS: u64 = 5_000;
 /// Changes of a group's leader that a node remembers: about 2 KB in the file of runs. A member that has missed more cannot
 /// tell whether a snapshot has its committed entries.
 pub(crate) const MAX_LEADER_CHANGES: usize = 64;
-/// How long a node reports a client that had seen more of a log than its leader, in milliseconds. The log may outgrow that
-/// position in seconds, but the keys stay lost, so the report has to outlast a weekend.
-pub(crate) const CLIENT_AHEAD_MS: u64 = 3 * 24 * 3_600_000;
 /// The entries after its start whose marks a replica keeps, in a byte each. Clients that ran before return within seconds.
 pub(crate) const EARLY_MARKS: usize = 8_192;
 /// When a caller retries a key that waits for an operator after a loss, in milliseconds: that takes minutes at least.

@@ -1,6 +1,6 @@
 //! Limits for jobs and webhooks that fail: when they are paused, and when the store takes an event over.
 
-use std::time::Duration;
+use core::time::Duration;
 
 /// Attempts that end as held in a row before their worker or endpoint is paused. Each such key costs a verdict, while
 /// fewer would let a few bad messages slow a healthy queue.

@@ -55,7 +55,7 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
     if let Some(checkpoint) = &record.checkpoint {
         rows.push(("checkpoint", format!("{} ({} bytes)", checkpoint.name, checkpoint.data.len())));
     }
-    if let Some(v1::Request { method, path, body, .. }) = &record.delivery {
+    if let Some(v1::Request { method, path, body, .. }) = record.delivery.as_deref() {
         let what =
             if method.is_empty() { "erased".to_owned() } else { format!("{method} {path} ({} bytes)", body.len()) };
         rows.push((

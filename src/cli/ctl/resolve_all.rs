@@ -19,7 +19,7 @@ use crate::cli::ctl::key_list::FilterArgs;
 use crate::cli::ctl::resolve::VerdictArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, Selection};
+use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, Selection, Subject};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -42,6 +42,10 @@ pub(super) struct ResolveAll {
     #[arg(long)]
     with_failures: bool,
 
+    /// End unfinished sagas, and other unfinished keys with a checkpoint, in place of held keys
+    #[arg(long, conflicts_with = "with_failures")]
+    sagas: bool,
+
     #[command(flatten)]
     verdict: VerdictArgs,
 
@@ -62,7 +66,12 @@ pub(super) async fn run(node: &NodeConnection, output: Output, flags: ResolveAll
             due = clock::monotonic().plus(PROGRESS_INTERVAL);
         }
     };
-    let selection = bulk_verdict::select(node, &filter, flags.with_failures, on_page).await;
+    let subject = match (flags.sagas, flags.with_failures) {
+        (true, _) => Subject::Sagas,
+        (false, true) => Subject::WithFailures,
+        (false, false) => Subject::Held,
+    };
+    let selection = bulk_verdict::select(node, &filter, subject, on_page).await;
     let selection = selection.map_err(|failure| match failure {
         CallFailure::Later(why) => CommandError::unavailable(anyhow!(why)),
         CallFailure::OfKey(why) | CallFailure::Fatal(why) => anyhow!(why).into(),

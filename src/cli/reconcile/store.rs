@@ -158,8 +158,9 @@ impl Store {
             is_seal: record.fingerprint == SEAL_FINGERPRINT,
             has_failed: record.envelope.as_ref().is_some_and(|envelope| envelope.status >= 400),
             has_checkpoint: record.checkpoint.is_some(),
-            lifetime: lifetime(&record)
-                .filter(|_| is_presumed || record.dated && found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
+            lifetime: lifetime(&record).filter(|_| {
+                is_presumed || record.dated && found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))
+            }),
             endpoint: record.endpoint,
         })
     }

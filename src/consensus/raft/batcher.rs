@@ -261,7 +261,8 @@ async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, writer: BatchWri
     let (operations, traces) = writer.seal();
     let voters: Vec<u64> = raft.voter_ids().collect();
     let clock_unix_ms = peers.bounded_clock_unix_ms(&voters);
-    let batch = Batch { clock_unix_ms, is_dated: clock_unix_ms > 0 && peers.recorded_version().has_dates(), operations };
+    let batch =
+        Batch { clock_unix_ms, is_dated: clock_unix_ms > 0 && peers.recorded_version().has_dates(), operations };
     let batch = LoggedBatch { traces, ..LoggedBatch::new(batch) };
     let begun = clock::monotonic();
     let outcome = match timeout(PROPOSE_TIMEOUT, raft.client_write(batch)).await {

@@ -218,9 +218,13 @@ impl RecoveredGroup {
         let sole_voter = Members::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, Arc::new(at))]))
             .map_err(|_| CodecError::Field { what: "a log entry", field: "membership" })?;
         // A clock of 0 leaves log time unchanged. The next leader advances it.
-        let batches = operations
-            .chunks(limits::MAX_BATCH_OPERATIONS)
-            .map(|part| EntryPayload::Normal(LoggedBatch::new(Batch { clock_unix_ms: 0, operations: part.to_vec() })));
+        let batches = operations.chunks(limits::MAX_BATCH_OPERATIONS).map(|part| {
+            EntryPayload::Normal(LoggedBatch::new(Batch {
+                clock_unix_ms: 0,
+                is_dated: false,
+                operations: part.to_vec(),
+            }))
+        });
         let payloads = [EntryPayload::Membership(sole_voter)].into_iter().chain(batches);
         for (after, payload) in (1..).zip(payloads) {
             let log_id = EntryId { index: self.last.index.saturating_add(after), ..self.last };
@@ -255,7 +259,7 @@ mod tests {
     }
 
     fn follow(recovered: &mut RecoveredGroup, clock_unix_ms: u64, operations: Vec<LogOperation>) {
-        let payload = EntryPayload::Normal(LoggedBatch::new(Batch { clock_unix_ms, operations }));
+        let payload = EntryPayload::Normal(LoggedBatch::new(Batch { clock_unix_ms, is_dated: false, operations }));
         recovered.replay(LogEntry { log_id: recovered.last, payload });
     }
 

@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use crate::consensus::state_machine::StateMachine;
 use crate::rules::cluster_config::audit::{AuditAction, AuditEntry};
-use crate::rules::cluster_config::protection::{KeyringChange, ProtectionChange};
-use crate::rules::cluster_config::{
-    ConfigChange, ConfigCommand, ConfigDecision, ConfigReply, ConfigWrite, Signature,
-};
 use crate::rules::cluster_config::decide::decide_dated;
+use crate::rules::cluster_config::protection::{KeyringChange, ProtectionChange};
+use crate::rules::cluster_config::{ConfigChange, ConfigCommand, ConfigDecision, ConfigReply, ConfigWrite, Signature};
 use crate::rules::traffic::{self, Report};
 use crate::storage::store::{StoreError, StoredRow};
 

@@ -93,7 +93,14 @@ impl StateMachine {
         let Some((_, next_position)) = commit else { return Ok(OperationReply::Done) };
         let known = self.record_cache.read(key, &self.store)?;
         let (now, facts) = (self.state.log_time, key_facts(key));
-        let context = KeyContext { open_epoch: Some(*epoch), next_position, now, clock: self.clock, key: facts, horizon_ms: None };
+        let context = KeyContext {
+            open_epoch: Some(*epoch),
+            next_position,
+            now,
+            clock: self.clock,
+            key: facts,
+            horizon_ms: None,
+        };
         let record = known.as_deref().map(|(record, _)| record);
         if record.is_some_and(|record| record.is_of_other_home(home)) {
             return Ok(OperationReply::Done);

@@ -52,7 +52,7 @@ impl StateMachine {
     /// own vote, which cannot be revoked afterwards (R18).
     pub(super) fn redeem_vote(&mut self, operation: &KeyOperation) -> bool {
         let KeyOperation { key, home, homing, command, registration, .. } = operation;
-        if *homing != Homing::Registered || command.epoch == LOCAL_EPOCH || command.kind.token().is_some() {
+        if *homing != Homing::Registered || command.epoch == LOCAL_EPOCH || !command.kind.may_grant() {
             return true;
         }
         // Voters drop their votes once the end is merged, so no grant may follow it in the stream.
@@ -90,7 +90,7 @@ pub(super) fn meets_other_home(operation: &KeyOperation, record: &Record, next_p
     let next = FencingToken { epoch: LOCAL_EPOCH, sequence: next_position };
     *homing == Homing::Registered
         && match command.epoch {
-            LOCAL_EPOCH => command.kind.token().is_none() && record.last_token() >= Some(next),
+            LOCAL_EPOCH => command.kind.may_grant() && record.last_token() >= Some(next),
             _ => record.is_of_other_home(home),
         }
 }

@@ -57,7 +57,6 @@ impl Health<'_> {
             *most = entries.max(*most);
         }
         let (certificate_remaining_s, tls_files_invalid) = readings::tls_state();
-        let ahead = region.keys().clients_ahead.recent(clock::monotonic()).unwrap_or_default();
         let hung_read = region.groups().next().and_then(|group| group.store().hung_read());
         let voters = self.members().voters;
         Vitals {
@@ -80,8 +79,6 @@ impl Health<'_> {
             severity: region.config().unnamed_severity().to_string(),
             policy_use: region.config().policy_use(),
             lost_entries: region.groups().find_map(Group::lost_entries),
-            tenant_ahead: ahead.tenant,
-            client_ahead: ahead.version,
             hung_read_ms: hung_read.map_or(0, |took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
             log_write_ms: region.groups().next().map(log_write_ms),
             ..disk_vitals(region.disk().free_bytes(), region.disk().least_bytes())

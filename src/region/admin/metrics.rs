@@ -125,6 +125,7 @@ impl NodeGauges<'_> {
         for (waiting, count, age) in [
             (queries.held(), &t::KEYS_HELD, &t::OLDEST_HELD_KEY_AGE),
             (queries.kept(), &t::EVENTS_KEPT, &t::OLDEST_KEPT_EVENT_AGE),
+            (queries.suspended(), &t::SAGAS_UNFINISHED, &t::OLDEST_UNFINISHED_SAGA_AGE),
         ] {
             let (named, others) = waiting.split_at(waiting.len().min(limits::MAX_LABEL_SETS));
             let rows = named.iter().map(|one| ([one.tenant.as_str(), one.endpoint.as_str()], one.keys, one.oldest));

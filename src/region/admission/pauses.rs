@@ -3,7 +3,6 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::Admission;
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::consensus::state_machine::ChangedKey;
@@ -27,6 +26,24 @@ impl NodePauses {
         }
     }
 
+    /// Checks that the worker of a call may get a free key. `leads` says of each partition whether this node serves it.
+    ///
+    /// # Errors
+    /// When to ask again.
+    pub(crate) fn check(
+        &self,
+        call: &ReserveCall,
+        worker: Worker,
+        leads: impl Iterator<Item = bool>,
+    ) -> Result<(), Duration> {
+        // The first partition that a node leads differs between the nodes.
+        let stagger = || {
+            let before = (0..MAX_STAGGERS).zip(leads).take_while(|(_, leads)| !leads);
+            limits::TRIAL_STAGGER * before.last().map_or(0, |(place, _)| place + 1)
+        };
+        self.lock().admit((&call.key, &call.endpoint), worker, stagger, now())
+    }
+
     /// Forgets old failures.
     pub(crate) fn forget(&self) {
         self.lock().forget(now());
@@ -39,21 +56,6 @@ impl NodePauses {
 
     fn lock(&self) -> MutexGuard<'_, Pauses> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Admission {
-    /// Checks that the worker of a call may get a free key.
-    ///
-    /// # Errors
-    /// When to ask again.
-    pub(crate) fn check_pause(&self, call: &ReserveCall, worker: Worker) -> Result<(), Duration> {
-        // The first partition that a node leads differs between the nodes.
-        let stagger = || {
-            let before = (0..MAX_STAGGERS).zip(self.partitions.iter()).take_while(|(_, one)| !one.slot.is_serving());
-            limits::TRIAL_STAGGER * before.last().map_or(0, |(place, _)| place + 1)
-        };
-        self.pauses.lock().admit((&call.key, &call.endpoint), worker, stagger, now())
     }
 }
 

@@ -6,12 +6,10 @@
 //! Otherwise one faulty client could disturb every tenant.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{Epoch, HomeId, TenantId};
 use crate::base::limits;
 use crate::region::calls::{Located, ReserveCall, ReserveOutcome};
@@ -24,16 +22,6 @@ use crate::rules::cluster_config::positions::{PositionOrigin, Seen};
 pub(crate) struct ClientsAhead {
     /// The tenants that this node has stopped, until the cluster configuration has them.
     pub(crate) unrecorded: watch::Sender<BTreeSet<(PositionOrigin, TenantId)>>,
-    /// Before version 17 of the cluster, in which such a client may as well be of another cluster, and stops nothing.
-    last: Mutex<Option<(ClientAhead, Monotonic)>>,
-}
-
-/// Names such a client, because its own mistake may be the cause.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClientAhead {
-    pub(crate) tenant: String,
-    /// The `client_version` of its call.
-    pub(crate) version: String,
 }
 
 /// How this node's log compares with what a caller has seen.
@@ -48,27 +36,14 @@ pub(super) enum Comparison {
 }
 
 impl ClientsAhead {
-    /// The last client that has stopped nothing, for as long as that is reported.
-    pub(crate) fn recent(&self, now: Monotonic) -> Option<ClientAhead> {
-        let (client, at) = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        (now.since(at) < Duration::from_millis(limits::CLIENT_AHEAD_MS)).then_some(client)
-    }
-
     /// Reports a caller whose entries are missing. A majority has to have confirmed this node's term since: a deposed leader
     /// lacks the entries of its successor, although nothing is lost.
     pub(super) fn report(&self, call: &ReserveCall, partition: &Partition, origin: PositionOrigin) {
-        let (tenant, now) = (&call.key.tenant, clock::monotonic());
-        let is_new = if origin.exists() {
-            !partition.homes.cluster_config().losses.stopped.contains(tenant)
-                && self.unrecorded.send_if_modified(|stopped| {
-                    stopped.len() < limits::MAX_TENANTS && stopped.insert((origin, tenant.clone()))
-                })
-        } else {
-            let is_new = self.recent(now).is_none();
-            let client = ClientAhead { tenant: tenant.to_string(), version: call.client_version.clone() };
-            *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((client, now));
-            is_new
-        };
+        let tenant = &call.key.tenant;
+        let is_new = !partition.homes.cluster_config().losses.stopped.contains(tenant)
+            && self.unrecorded.send_if_modified(|stopped| {
+                stopped.len() < limits::MAX_TENANTS && stopped.insert((origin, tenant.clone()))
+            });
         if is_new {
             tracing::error!(
                 %tenant,
@@ -112,8 +87,7 @@ impl Partition {
     /// Compares this node's log with what a caller has seen.
     pub(super) fn compare_with_seen(&self, call: &ReserveCall) -> Comparison {
         let Some(position) = call.seen_position else { return Comparison::Applied };
-        let (config, applied) = (self.homes.cluster_config(), self.group.position());
-        let origin = config.losses.origin;
+        let (origin, applied) = (self.homes.cluster_config().losses.origin, self.group.position());
         let (index, mark) = match origin.read(self.id(), position, applied) {
             Seen::Earlier => return Comparison::Applied,
             Seen::Foreign => return Comparison::Unapplied,
@@ -124,31 +98,12 @@ impl Partition {
             true => index > self.group.last_index(),
             false => mark.zip(self.group.early_mark(index)).is_some_and(|(seen, own)| seen != own),
         };
-        // Regions have one origin. Without any, the position may also be from before a move of the tenant or a restore.
-        let may_be_of_other_log = || {
-            let has_moved = config.tenants.get(&call.key.tenant).is_some_and(|tenant| tenant.last_move.is_some());
-            self.global_view.is_some()
-                || !origin.exists() && (has_moved || self.group.state().restore_hides_for_ms() > 0)
-        };
+        // Regions have one origin. A node that has just converted its data may have none yet.
+        let may_be_of_other_log = self.global_view.is_some() || !origin.exists();
         match index > applied {
-            _ if is_missing && !may_be_of_other_log() => Comparison::Missing(origin),
+            _ if is_missing && !may_be_of_other_log => Comparison::Missing(origin),
             true => Comparison::Unapplied,
             false => Comparison::Applied,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_client_is_reported_for_a_limited_time() {
-        let at = |ms| Monotonic::at(Duration::from_millis(ms));
-        let client = ClientAhead { tenant: "shop".to_owned(), version: "web/1".to_owned() };
-        let last = Mutex::new(Some((client.clone(), at(0))));
-        let clients = ClientsAhead { last, ..ClientsAhead::default() };
-        assert_eq!(clients.recent(at(limits::CLIENT_AHEAD_MS - 1)), Some(client));
-        assert_eq!(clients.recent(at(limits::CLIENT_AHEAD_MS)), None);
     }
 }

@@ -237,8 +237,7 @@ impl<'a> ReserveRun<'a> {
             return Ok(Break(ReserveOutcome::Expired));
         }
         let is_stopped = !call.is_seal()
-            && (self.client_ahead.is_some_and(PositionOrigin::exists)
-                || self.service.clients_ahead.awaits_operator(&call.key.tenant, partition));
+            && (self.client_ahead.is_some() || self.service.clients_ahead.awaits_operator(&call.key.tenant, partition));
         let past = if is_stopped { EarlierEpochs::Unsettled } else { earlier_epochs };
         let doubt = served.doubt(&self.terms, past, self.client_ahead.is_some());
         let mut command =

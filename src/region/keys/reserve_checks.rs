@@ -99,7 +99,10 @@ impl KeyService {
         self.check_move(&call.key, call.nonce.as_ref())?;
         served.recheck_scope(call, terms)?;
         self.admit_grant(served, &call.key)?;
-        if let Some(Err(retry_after)) = self.worker_of(call).map(|worker| self.admission.check_pause(call, worker)) {
+        let leads = self.partitions.iter().map(|partition| partition.slot.is_serving());
+        if let Some(Err(retry_after)) =
+            self.worker_of(call).map(|worker| self.admission.pauses.check(call, worker, leads))
+        {
             return Ok(AdmissionDecision::Refused { limit: Limit::Paused, quota: None, retry_after });
         }
         // After the home lease, so that a region that is cut off says so, and before the rates, which count the key.

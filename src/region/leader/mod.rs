@@ -20,7 +20,6 @@ use crate::base::ids::{Epoch, HomeId};
 use crate::consensus::raft::Leadership;
 use crate::consensus::state_machine::{ApplyHooks, ChangedKey};
 use crate::region::admission::overload::GrantGate;
-use crate::region::admission::pauses::NodePauses;
 use crate::region::failure::{Cause, Failure};
 use crate::region::leader::grant_leases::GrantLeases;
 use crate::region::leader::home_leases::HomeLeases;
@@ -162,13 +161,13 @@ impl LeaderSlot {
         self.watchers.notify_all();
     }
 
-    /// The hooks through which the state machine reports its changes.
-    pub(crate) fn hooks(self: &Arc<Self>, pauses: Arc<NodePauses>) -> ApplyHooks {
+    /// The hooks through which the state machine reports its changes. `observe` gets them too, on every node.
+    pub(crate) fn hooks(self: &Arc<Self>, observe: impl Fn(&[ChangedKey]) + Send + Sync + 'static) -> ApplyHooks {
         let (before, after, replaced) = (Arc::clone(self), Arc::clone(self), Arc::clone(self));
         ApplyHooks {
             before: Box::new(move |changes: &[ChangedKey]| {
                 before.count_leases(changes);
-                pauses.observe(changes);
+                observe(changes);
             }),
             after: Box::new(move |changes: &[ChangedKey]| after.watchers.notify_changes(changes)),
             state_replaced: Box::new(move || {

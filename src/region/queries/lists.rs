@@ -18,6 +18,7 @@ use crate::base::time::LogTime;
 use crate::region::Region;
 use crate::region::failure::{Failure, overloaded, unexpected_reply};
 use crate::region::partition::Partition;
+use crate::reports::health::{Finding, of_waiting_work};
 use crate::rules::multi_region::key_resolution::listed_record;
 use crate::rules::multi_region::merge::MergedRecord;
 use crate::rules::reservation::Record;
@@ -113,6 +114,16 @@ impl KeyQueries<'_> {
     /// The same for the keys with the delivery of a webhook.
     pub(crate) fn kept(self) -> Vec<HeldEndpoint> {
         self.count(Waiting::ToRun)
+    }
+
+    /// The same for the sagas that no attempt continues, and that are not held.
+    pub(crate) fn suspended(self) -> Vec<HeldEndpoint> {
+        self.count(Waiting::ToFinish)
+    }
+
+    /// The findings on work that waits.
+    pub(crate) fn findings(self, now_unix_ms: u64) -> Vec<Finding> {
+        of_waiting_work(&self.paused(), &self.kept(), &self.suspended(), now_unix_ms)
     }
 
     /// The endpoints on which work is paused in this region.

@@ -74,7 +74,7 @@ impl StoredSize {
         let at = key.completed.expires_at().unwrap_or_default();
         let pointer = keys::record(&key.key).len() + ended::encode_pointer(at).len();
         let record = keys::expiry(at, &key.key).len() + record::encode(&key.completed).len();
-        let log = batch::encode(&Batch { clock_unix_ms: 0, operations: key.commands.to_vec() }).len();
+        let log = batch::encode(&Batch { clock_unix_ms: 0, is_dated: false, operations: key.commands.to_vec() }).len();
         let names = (pointer + record) as f64;
         let compressed = key.envelope.len() as f64 * endpoint.compresses_to;
         let (rows, in_table, blob) = match key.envelope.len() > limits::MAX_INLINE_ANSWER_BYTES {

@@ -65,6 +65,7 @@ impl KeyFootprint {
             now: LogTime::from_unix_ms(request.at_unix_ms.saturating_add(step)),
             key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None },
             horizon_ms: None,
+            clock: None,
         };
         let reserve = KeyCommand {
             epoch: Epoch::FIRST,

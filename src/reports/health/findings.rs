@@ -181,20 +181,6 @@ fn of_groups(found: &mut Findings, node_id: u64, vitals: &Vitals) {
             lost keys run again: use `holdfast restore`. Otherwise check the clock, and accept it if it is right.";
         found.add(&kinds::CLOCK_HELD, summary, advice);
     }
-    if !vitals.tenant_ahead.is_empty() {
-        let client = match vitals.client_ahead.as_str() {
-            "" => "a client".to_owned(),
-            version => format!("the client {version:?}"),
-        };
-        let summary = format!(
-            "The cluster may have lost data: {client} of tenant {} has seen more of the log than node {node_id} had",
-            vitals.tenant_ahead
-        );
-        let advice = "If the nodes were started on snapshots, lost keys run again, and only the first ones are flagged: stop \
-            the callers, then run `holdfast restore`. Otherwise that client remembers another cluster or partition. After \
-            `holdfast ctl upgrade finish` the cluster tells the two apart, and stops by itself.";
-        found.add(&kinds::WENT_BACK, summary, advice);
-    }
     if vitals.met_outdated_node {
         let summary = format!("Node {node_id} has met a node that was started on outdated data, in the last hour");
         let advice = "Its log names that node. Keys that were granted from such data may have been executed twice.";

@@ -82,6 +82,7 @@ kinds! {
     INDEFINITE = "indefinite_failures" PAGE "HoldfastIndefiniteFailures" "slow-node";
     WORK_PAUSED = "work_paused" TICKET "HoldfastWorkPaused" "unknown-outcomes";
     EVENTS_KEPT = "events_kept" TICKET "HoldfastEventsKept" "unknown-outcomes";
+    SAGAS_UNFINISHED = "sagas_unfinished" TICKET "HoldfastSagasUnfinished" "unknown-outcomes";
     CONFLICTS = "conflicts_open" TICKET "HoldfastConflictsOpen" "conflicts";
     VERDICT_CONTRADICTED = "verdict_contradicted" TICKET "HoldfastVerdictContradicted" "unknown-outcomes";
     OVERLOADED = "overloaded" TICKET "HoldfastOverloaded" "slow-node";

@@ -107,7 +107,7 @@ fn each_fault_has_its_findings() {
         (|facts| vitals(facts, 1).low_disk_bytes = Some(1), "disk_low"),
         (|facts| node(facts, 1).cannot_call = [3].into(), "peer_unreachable"),
         (|facts| vitals(facts, 1).behind = [(2, MAX_LAG_ENTRIES + 1)].into(), "replication_lag"),
-        (|facts| vitals(facts, 2).tenant_ahead = "shop".to_owned(), "went_back"),
+        (|facts| facts.losses.stopped = [crate::base::ids::TenantId::parse("shop").unwrap()].into(), "went_back"),
         (|facts| vitals(facts, 2).hung_read_ms = 3_001, "disk_slow"),
         (|facts| vitals(facts, 1).handshake_storm = true, "handshake_storm"),
         (|facts| vitals(facts, 1).tls_files_invalid = true, "tls_files_invalid"),

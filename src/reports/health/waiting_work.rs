@@ -1,4 +1,4 @@
-//! The findings on jobs and webhooks that wait: those that are paused, and events that only the store may still have.
+//! The findings on work that waits: paused jobs and webhooks, events that only the store may still have, and unfinished sagas.
 
 use super::kinds::{self, Finding, MAX_OF_A_KIND};
 use crate::base::humanize::counted;
@@ -6,8 +6,13 @@ use crate::base::limits;
 use crate::rules::reservation::held::HeldEndpoint;
 use crate::rules::reservation::pause::PausedEndpoint;
 
-/// `kept` has the endpoint with the oldest event first. Its sender usually delivers a younger event again by itself.
-pub(crate) fn of_waiting_work(paused: &[PausedEndpoint], kept: &[HeldEndpoint], now_unix_ms: u64) -> Vec<Finding> {
+/// The lists have the endpoint with the oldest key first. A sender or a worker usually finishes a younger one by itself.
+pub(crate) fn of_waiting_work(
+    paused: &[PausedEndpoint],
+    kept: &[HeldEndpoint],
+    sagas: &[HeldEndpoint],
+    now_unix_ms: u64,
+) -> Vec<Finding> {
     let pauses = paused.iter().take(MAX_OF_A_KIND).map(|PausedEndpoint { tenant, endpoint, is_whole, workers }| {
         let who = if *is_whole { "all workers".to_owned() } else { counted(*workers, "worker") };
         Finding {
@@ -17,8 +22,8 @@ pub(crate) fn of_waiting_work(paused: &[PausedEndpoint], kept: &[HeldEndpoint], 
                 show. The first trial that succeeds ends the pause.",
         }
     });
-    let overdue = kept.first().filter(|first| first.oldest.unix_ms() + limits::ACKNOWLEDGE_AFTER_MS <= now_unix_ms);
-    let events = overdue.map(|HeldEndpoint { tenant, endpoint, .. }| Finding {
+    let is_overdue = |first: &&HeldEndpoint| first.oldest.unix_ms() + limits::ACKNOWLEDGE_AFTER_MS <= now_unix_ms;
+    let events = kept.first().filter(is_overdue).map(|HeldEndpoint { tenant, endpoint, .. }| Finding {
         kind: &kinds::EVENTS_KEPT,
         summary: format!(
             "{} kept and not run, the oldest on {endpoint} of {tenant} for over an hour",
@@ -27,5 +32,14 @@ pub(crate) fn of_waiting_work(paused: &[PausedEndpoint], kept: &[HeldEndpoint], 
         advice: "Its sender may never deliver it again. Resolve its key if that is held, then send it with `holdfast ctl \
             key redeliver`.",
     });
-    pauses.chain(events).collect()
+    let unfinished = sagas.first().filter(is_overdue).map(|HeldEndpoint { tenant, endpoint, .. }| Finding {
+        kind: &kinds::SAGAS_UNFINISHED,
+        summary: format!(
+            "{} unfinished, the oldest on {endpoint} of {tenant} for over an hour",
+            counted(sagas.iter().map(|one| one.keys).sum::<u64>(), "saga")
+        ),
+        advice: "Their work is done in part, and their keys never expire. Run a worker that recovers them, or end them \
+            with `holdfast ctl key resolve-all --sagas`.",
+    });
+    pauses.chain(events).chain(unfinished).collect()
 }

@@ -129,7 +129,12 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
 }
 
 /// Like [`decide`]. New revisions and tenants show the time `date`.
-pub(crate) fn decide_dated(state: &ClusterConfig, command: &ConfigCommand, now: LogTime, date: LogTime) -> ConfigDecision {
+pub(crate) fn decide_dated(
+    state: &ClusterConfig,
+    command: &ConfigCommand,
+    now: LogTime,
+    date: LogTime,
+) -> ConfigDecision {
     match &command.kind {
         ConfigChange::SetPolicies { expected, sources, policies } => {
             set_policies(state, command, *expected, &NewPolicies { sources, policies }, (now, date))

@@ -157,7 +157,8 @@ mod tests {
         let mut record = None;
         for (next_position, kind) in (1..).zip(kinds) {
             let (now, key) = (LogTime::from_unix_ms(next_position), KeyFacts { mint_epoch: ALONE, time_ms: None });
-            let context = KeyContext { open_epoch: Some(ALONE), next_position, now, key, horizon_ms: None };
+            let context =
+                KeyContext { open_epoch: Some(ALONE), next_position, now, key, horizon_ms: None, clock: None };
             let decision = decide(record.as_ref(), &KeyCommand { epoch: ALONE, kind }, &context);
             assert!(!matches!(decision.reply, KeyReply::Raced | KeyReply::StaleToken(_)), "{:?}", decision.reply);
             record = decision.record.or(record);

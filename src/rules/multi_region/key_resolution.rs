@@ -167,7 +167,8 @@ pub(crate) fn listed_record(
     let key = KeyFacts { mint_epoch: Epoch::FIRST, time_ms: key_time_ms };
     // In the last of all epochs, so that the import's checkpoint counts. It has one only if the regional record has none.
     let open_epoch = Some(Epoch(u64::MAX));
-    let context = KeyContext { open_epoch, next_position: 0, now: merged.changed_at, key, horizon_ms: None };
+    let context =
+        KeyContext { open_epoch, next_position: 0, now: merged.changed_at, key, horizon_ms: None, clock: None };
     let lacks_checkpoint = own.as_ref().is_none_or(|own| own.checkpoint.is_none());
     let missing = missing_import(own.as_ref(), merged, lacks_checkpoint, |_| true);
     match missing.and_then(|missing| import::import(own.as_ref(), &missing, &context)).or(own) {

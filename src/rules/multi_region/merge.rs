@@ -233,6 +233,14 @@ impl MergedRecord {
         is_held.then(|| self.story.as_ref().map_or(self.changed_at, |story| story.date()))
     }
 
+    /// The same for a saga that no attempt continues, and that is not held.
+    pub(crate) fn suspended_since(&self) -> Option<LogTime> {
+        let is_suspended = self.checkpoint_update.as_ref()?.checkpoint.as_ref()?.is_kept()
+            && self.attempts.iter().all(|attempt| !attempt.is_in_progress() && attempt.completions().is_empty())
+            && self.held_since().is_none();
+        is_suspended.then(|| self.story.as_ref().map_or(self.changed_at, |story| story.date()))
+    }
+
     /// All completions with their grants.
     pub fn completions(&self) -> impl Iterator<Item = (&GrantName, &Completion)> {
         self.attempts.iter().flat_map(|attempt| attempt.completions().iter().map(|one| (&attempt.token, one)))

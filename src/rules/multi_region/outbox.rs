@@ -3,12 +3,12 @@
 //! A mutation holds state, not a command: the new state of every grant that a decision made or changed. Released grants
 //! that a region's record later drops are not mentioned again: the mutation that released them was.
 
-use crate::rules::reservation::command::KeyContext;
 use crate::base::ids::{Digest, RecordKey};
 use crate::rules::multi_region::attempt::{
     CheckpointUpdate, CommitPosition, Completion, GrantName, ReplicatedAttempt, ReplicatedPhase,
 };
 use crate::rules::multi_region::command::KeyChange;
+use crate::rules::reservation::command::KeyContext;
 use crate::rules::reservation::record::{self, GrantTerms, Record};
 
 /// The mutation for a decision that changed a key's record. `commit` is its position in the stream of its epoch.
@@ -105,8 +105,8 @@ pub(super) fn effective_terms(record: &Record) -> GrantTerms {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::time::LogTime;
     use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, IdempotencyKey, RegionName, TenantId};
+    use crate::base::time::LogTime;
     use crate::rules::reservation::command::{
         CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyFacts, KeyVerdict, Reserve,
     };
@@ -160,7 +160,8 @@ mod tests {
         let key = RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse("k").unwrap() };
         let facts = KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None };
         let (now, open_epoch) = (LogTime::from_unix_ms(position), Some(Epoch::FIRST));
-        let context = KeyContext { open_epoch, next_position: position, now, key: facts, horizon_ms: None };
+        let context =
+            KeyContext { open_epoch, next_position: position, now, key: facts, horizon_ms: None, clock: None };
         let decision = decide(before, &KeyCommand { epoch: Epoch::FIRST, kind }, &context);
         let after = decision.record.unwrap();
         let change = mutation_for(&key, before, &after, &commit(position), &context);
@@ -214,6 +215,7 @@ mod tests {
             commit: commit(position),
             late,
             completed_at: LogTime::from_unix_ms(position),
+            lag_ms: 0,
         };
         assert_eq!(change.attempts[0].phase, ReplicatedPhase::Completed(vec![report(1, 4, false)]));
         assert_eq!(change.attempts[0].flagged, None, "only the mutation that made the grant has the flag");

@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_corrected_failure_that_is_still_merged_contradicts_nothing() {
-        let (token, envelope, at) = (FencingToken { epoch: Epoch::FIRST, sequence: 1 }, Digest([5; 32]), LogTime::default());
+        let (token, envelope, at) =
+            (FencingToken { epoch: Epoch::FIRST, sequence: 1 }, Digest([5; 32]), LogTime::default());
         let record = |phase| {
             let fingerprint = FingerprintMethod::OPAQUE.fingerprint([1].into());
             let attempt = Attempt { token, number: 1, fingerprint, nonce: None, flagged: false, phase };

@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn a_change_is_weaker_by_its_effect_and_not_by_its_text() {
         let high = "[policy.a]\nendpoints = ['x']\nseverity = 'high'\n";
-        let (holding, skipping) = (format!("{high}on_lapse = 'hold'"), format!("{high}response.skip_statuses = ['429']"));
+        let (holding, skipping) =
+            (format!("{high}on_lapse = 'hold'"), format!("{high}response.skip_statuses = ['429']"));
         assert_eq!(changes_between(&holding, high), ["a a [x] on_lapse hold hold unless repeatable !"]);
         assert_eq!(changes_between(high, &holding), ["a a [x] on_lapse hold unless repeatable hold"]);
         assert!(changes_between(high, &skipping).concat().ends_with("[429] !"));

@@ -159,6 +159,11 @@ pub enum CommandKind {
 }
 
 impl CommandKind {
+    /// Whether the command can make a new grant.
+    pub(crate) const fn may_grant(&self) -> bool {
+        matches!(self, Self::Reserve(_) | Self::Claim { .. })
+    }
+
     /// The token of the grant that the command is about, if it names one.
     #[must_use]
     pub fn token(&self) -> Option<FencingToken> {

@@ -97,7 +97,8 @@ pub(super) fn set_answer(
     context: &KeyContext,
 ) -> LogTime {
     let expires_at = expiry(retention_past_leases(record, retention_ms), context);
-    record.answer = Some(StoredAnswer { token, envelope, completed_at: context.now, lag_ms: context.lag_ms(), expires_at });
+    record.answer =
+        Some(StoredAnswer { token, envelope, completed_at: context.now, lag_ms: context.lag_ms(), expires_at });
     record.idle_expires_at = None;
     expires_at
 }
@@ -185,7 +186,8 @@ mod tests {
         for sequence in 1..=100 {
             let next_position = 200 + sequence;
             let now = LogTime::from_unix_ms(sequence);
-            let context = KeyContext { open_epoch: Some(Epoch::FIRST), next_position, now, key, horizon_ms: None };
+            let context =
+                KeyContext { open_epoch: Some(Epoch::FIRST), next_position, now, key, horizon_ms: None, clock: None };
             let decision = complete(record.as_ref(), &completion(sequence), &context);
             let recorded = if sequence == 1 { CompletionResult::Answer } else { CompletionResult::Late };
             assert!(matches!(decision.reply, KeyReply::Completed { recorded: got, .. } if got == recorded));

@@ -238,8 +238,10 @@ fn grant(record: Option<&Record>, reserve: &Reserve, context: &KeyContext) -> Ke
     next.endpoint = reserve.endpoint.clone();
     next.terms = record.map_or(reserve.terms, |record| reserve.terms.at_least(record.terms));
     let (began_at, dated_at, worker) = (context.now, context.clock, reserve.worker);
-    next.story =
-        reserve.request.clone().map(|request| Box::new(Story { began_at, dated_at, request, worker, ..Story::default() }));
+    next.story = reserve
+        .request
+        .clone()
+        .map(|request| Box::new(Story { began_at, dated_at, request, worker, ..Story::default() }));
     let granted = add_attempt(&mut next, attempt, EventKind::Granted, "", context);
     KeyDecision::changed(KeyReply::Granted(Box::new(granted)), next)
 }

@@ -1,4 +1,4 @@
-//! Counts held keys and kept deliveries by tenant and endpoint as their records change, so that gauges and pages need no scan.
+//! Counts held keys, kept deliveries and unfinished sagas by tenant and endpoint as their records change, so that gauges and pages need no scan.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,15 @@ pub(crate) struct HeldKeys(BTreeMap<(Waiting, TenantId, EndpointName), (u64, ByS
 
 type BySecond = BTreeMap<u64, u32>;
 
-/// What a counted key waits for. It may wait for both.
+/// What a counted key waits for. It may wait for several things.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Waiting {
     /// It is held.
     ForVerdict,
     /// It has the delivery of a webhook.
     ToRun,
+    /// It has a saga that no attempt continues, and is not held.
+    ToFinish,
 }
 
 /// A key that has become held, or is no longer.

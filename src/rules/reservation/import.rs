@@ -229,6 +229,7 @@ mod tests {
             now: LogTime::from_unix_ms(100),
             key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None },
             horizon_ms: None,
+            clock: None,
         }
     }
 
@@ -363,7 +364,7 @@ mod tests {
         let mut own = import(None, &of(vec![attempt(1, 3, IN_PROGRESS)]), &context(2)).unwrap();
         own.attempts[0].phase = Phase::Completed { envelopes: vec![envelope], late: false };
         let (completed_at, expires_at) = (LogTime::default(), LogTime::from_unix_ms(9));
-        own.answer = Some(StoredAnswer { token, envelope, completed_at, expires_at });
+        own.answer = Some(StoredAnswer { token, envelope, completed_at, expires_at, lag_ms: 0 });
         assert_eq!(import(Some(&own), &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(2)), None);
         assert_eq!(import(Some(&own), &of(vec![attempt(1, 3, Phase::Released)]), &context(2)), None);
     }

@@ -36,9 +36,22 @@ pub(crate) enum CallFailure {
     Fatal(String),
 }
 
+/// Which of the matching keys a verdict takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Subject {
+    /// Those that are held, and have no checkpoint.
+    #[default]
+    Held,
+    /// Also those with a stored failure.
+    WithFailures,
+    /// The unfinished ones with a checkpoint, held or not.
+    Sagas,
+}
+
 /// The keys that a verdict is about.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
+    subject: Subject,
     pub(crate) keys: Vec<SelectedKey>,
     /// Those of them whose stored response is a failure. The others are held.
     pub(crate) failures: u64,
@@ -73,18 +86,22 @@ pub(crate) struct Progress {
     pub(crate) stopped: Option<String>,
 }
 
-/// Lists the held keys that match `filter`, and with `with_failures` those with a stored failure. `on_page` gets the number
-/// of keys so far.
+/// Lists the keys of `subject` that match `filter`. `on_page` gets the number of keys so far.
 pub(crate) async fn select(
     calls: &impl KeyCalls,
     filter: &v1::ListKeysRequest,
-    with_failures: bool,
+    subject: Subject,
     mut on_page: impl FnMut(usize) + Send,
 ) -> Result<Selection, CallFailure> {
     let page = v1::ListKeysRequest { limit: Some(*limits::LIST_KEYS.end()), ..filter.clone() };
     let held = v1::ListKeysRequest { state: v1::KeyState::OutcomeUnknown.into(), ..page.clone() };
-    let mut selection = Selection::default();
-    for mut request in [held].into_iter().chain(with_failures.then_some(v1::ListKeysRequest { failed: true, ..page })) {
+    let lists = match subject {
+        Subject::Held => vec![held],
+        Subject::WithFailures => vec![held, v1::ListKeysRequest { failed: true, ..page }],
+        Subject::Sagas => vec![v1::ListKeysRequest { unfinished: true, ..page }],
+    };
+    let mut selection = Selection { subject, ..Selection::default() };
+    for mut request in lists {
         loop {
             let page = patiently(|| calls.list(request.clone())).await.0?;
             page.keys.into_iter().for_each(|summary| selection.add(summary, &request));
@@ -161,7 +178,8 @@ impl CallFailure {
 impl Selection {
     /// Such as `12 held keys and 3 stored failures`.
     pub(crate) fn summary(&self) -> String {
-        let held = counted(self.keys.len() as u64 - self.failures, "held key");
+        let noun = if self.subject == Subject::Sagas { "unfinished saga" } else { "held key" };
+        let held = counted(self.keys.len() as u64 - self.failures, noun);
         if self.failures == 0 { held } else { format!("{held} and {}", counted(self.failures, "stored failure")) }
     }
 
@@ -178,15 +196,22 @@ impl Selection {
                 counted(self.undated, "key")
             )
         });
+        let of_sagas = (self.subject == Subject::Sagas && !self.keys.is_empty()).then(|| {
+            "The verdict undoes none of their steps. After \"not executed\", a retry begins with the first one."
+                .to_owned()
+        });
         with_checkpoint
             .into_iter()
+            .chain(of_sagas)
             .chain(undated)
             .chain(self.is_partial.then(|| "More keys match. A second run takes those.".to_owned()))
     }
 
     fn add(&mut self, summary: v1::KeySummary, filter: &v1::ListKeysRequest) {
-        if !summary.checkpoint_name.is_empty() {
-            return self.with_checkpoint += 1;
+        match (self.subject == Subject::Sagas, summary.checkpoint_name.is_empty()) {
+            (true, true) => return,
+            (false, false) => return self.with_checkpoint += 1,
+            (true, false) | (false, true) => {}
         }
         if !summary.dated && (filter.since_unix_ms, filter.until_unix_ms) != (0, 0) {
             return self.undated += 1;

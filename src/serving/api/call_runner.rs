@@ -243,7 +243,7 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
         },
         Message::Extend(request) => target.call(decode::extend(request)?, until, Answer::Extend),
         Message::Checkpoint(request) => target.call(decode::checkpoint(request)?, until, Answer::Checkpoint),
-        Message::Keep(request) => target.call(decode::keep(request, received)?, until, Answer::Keep),
+        Message::Keep(request) => target.call(decode::keep(*request, received)?, until, Answer::Keep),
         Message::Lookup(request) => target.call(decode::lookup(&request)?, until, Answer::Lookup),
         Message::Claim(request) => target.call(decode::claim(request, received)?, until, Answer::Claim),
         Message::Resolve(request) => target.call(decode::resolve(request, max_body_bytes)?, until, Answer::Resolve),

@@ -474,9 +474,7 @@ fn failure_code(failure: &Failure) -> Code {
         Failure::Invalid(InvalidInput::TenantClosed { .. } | InvalidInput::TenantMove { .. }) => Code::TenantClosed,
         Failure::Invalid(InvalidInput::Tenant(_)) => Code::TenantRefused,
         Failure::Invalid(InvalidInput::Policies(_)) => Code::PoliciesRefused,
-        Failure::Invalid(
-            InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_),
-        ) => Code::ChangeRefused,
+        Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_)) => Code::ChangeRefused,
         Failure::OtherMethod(_) | Failure::NotComparable { .. } => Code::RequestNotComparable,
         Failure::GrantUnknown => Code::GrantUnknown,
         Failure::Overloaded { .. } => Code::Overloaded,
@@ -515,9 +513,7 @@ fn failure_field(failure: &Failure) -> Option<&'static str> {
         | Failure::OtherMethod(_)
         | Failure::NotComparable { .. }
         | Failure::GrantUnknown
-        | Failure::Invalid(
-            InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_),
-        )
+        | Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::Corrections(_))
         | Failure::Unavailable { .. } => None,
     }
 }

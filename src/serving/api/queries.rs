@@ -28,7 +28,8 @@ use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::summary::{KeyFilter, KeySummary};
 
 /// For a key that waits for a person, and is not dated.
-pub(crate) const UNDATED: &str = "The store does not know the real time of this request, which may be later than shown.";
+pub(crate) const UNDATED: &str =
+    "The store does not know the real time of this request, which may be later than shown.";
 
 /// The states by which people list keys.
 pub(crate) const LISTED_STATES: [&str; 8] =

@@ -7,7 +7,7 @@ use crate::base::ids::PolicyName;
 use crate::base::{clock, humanize};
 use crate::region::Region;
 use crate::region::admin::status::Status;
-use crate::reports::health::{Finding, PoliciesInForce, kinds, of_waiting_work};
+use crate::reports::health::{Finding, PoliciesInForce, kinds};
 use crate::rules::reservation::held;
 
 /// The status, with findings on keys and work that wait. The node is well all the same.
@@ -19,7 +19,7 @@ pub(super) fn with_held_keys(region: &Region) -> Status {
             outcome_unknown` lists them. Find out what ran, and record it with `holdfast ctl key resolve` or `resolve-all`.";
         findings.push(Finding { kind: &kinds::OUTCOMES_UNKNOWN, summary, advice });
     }
-    findings.extend(of_waiting_work(&keys.paused(), &keys.kept(), clock::wall_unix_ms()));
+    findings.extend(keys.findings(clock::wall_unix_ms()));
     findings.sort_by_key(|finding| finding.kind.rank());
     status
 }

@@ -25,7 +25,8 @@ pub(super) fn rules(
     keys: &RouteKeys,
 ) -> Result<Rules, InvalidSettings> {
     let contract = &promise.contract;
-    let mut rules = contract.with_endings(Rules::of(severity_of(contract.severity)))
+    let mut rules = contract
+        .with_endings(Rules::of(severity_of(contract.severity)))
         .with_stage(route.stage.unwrap_or(contract.stage))
         .with_fail(route.fail.unwrap_or(contract.fail))
         .with_fingerprint_headers(contract.selection.headers())

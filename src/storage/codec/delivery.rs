@@ -1,11 +1,25 @@
 //! Encodes and decodes the delivery of a webhook that a key keeps.
 
 use bytes::Bytes;
+use prost::Message as _;
 
 use crate::base::time::LogTime;
 use crate::rules::reservation::delivery::{Keep, KeptDelivery};
 use crate::storage::codec::record::{digest_from, digest_to, fingerprint_from, fingerprint_to};
 use crate::storage::codec::{CodecError, pb, required};
+
+/// The plain bytes of a delivery.
+pub(crate) fn encode(delivery: &pb::Delivery) -> Vec<u8> {
+    delivery.encode_to_vec()
+}
+
+pub(crate) fn decode(plain: Bytes) -> Result<pb::Delivery, CodecError> {
+    pb::Delivery::decode(plain).map_err(|source| CodecError::Message { what: "a delivery", source })
+}
+
+pub(crate) fn encoded_len(delivery: &pb::Delivery) -> usize {
+    delivery.encoded_len()
+}
 
 pub(super) fn delivery_to(delivery: &KeptDelivery) -> pb::KeptDelivery {
     pb::KeptDelivery {

@@ -20,7 +20,7 @@
 pub mod batch;
 pub mod cluster_config;
 pub mod credentials;
-mod delivery;
+pub(crate) mod delivery;
 pub mod ended;
 pub mod keys;
 pub mod losses;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
 
 use super::cipher::derive;
 use super::data_keys::DataKeys;
@@ -20,7 +19,7 @@ use crate::rules::reservation::story::{RequestDetails, Story};
 use crate::storage::codec::payload::{self, Replacement, Slot};
 use crate::storage::codec::record::{decode_envelope, encode_envelope};
 use crate::storage::codec::token::ClusterKey;
-use crate::storage::codec::{CodecError, keys, pb};
+use crate::storage::codec::{self, keys, pb};
 
 /// The headers of a response that is gone. Clients refuse the retry on the first one, and released ones know no better
 /// reason.
@@ -149,7 +148,7 @@ impl Vault {
         plain: &pb::Delivery,
         now: LogTime,
     ) -> Result<KeptDelivery, VaultError> {
-        let encoded = plain.encode_to_vec();
+        let encoded = codec::delivery::encode(plain);
         let encrypted = self.encrypt(key, Slot::Delivery, 0, &encoded)?;
         Ok(KeptDelivery {
             data: encrypted.as_deref().unwrap_or(&encoded).into(),
@@ -165,7 +164,7 @@ impl Vault {
     pub(crate) fn read_delivery(&self, key: &RecordKey, stored: &KeptDelivery) -> Result<pb::Delivery, VaultError> {
         let (_, plain) = self.read(key, &StoredPayload::delivery(stored))?;
         let plain = plain.filter(|_| !self.is_erased(key, stored.stored_at)).unwrap_or_default();
-        Ok(pb::Delivery::decode(plain).map_err(|source| CodecError::Message { what: "a delivery", source })?)
+        Ok(codec::delivery::decode(plain)?)
     }
 
     /// The response of a stored envelope. One that is erased, or whose key is destroyed, has only its status and headers

@@ -217,6 +217,8 @@ impl GroupBatch {
         let has_failed = |record: &MergedRecord| record.story.as_ref().is_some_and(|story| story.is_failure());
         self.index(key, RecordRow::Failed, before.is_some_and(has_failed), after.is_some_and(has_failed));
         self.count(key, Waiting::ForVerdict, before.and_then(merged_held_since), after.and_then(merged_held_since));
+        let [was, is] = [before, after].map(|record| record.and_then(merged_suspended_since));
+        self.count(key, Waiting::ToFinish, was, is);
         self.index_kept(key, before.and_then(merged_kept_since), after.and_then(merged_kept_since));
         self.needs_scrub = true;
         let expiry_before = before.and_then(expires_at);
@@ -233,6 +235,10 @@ impl GroupBatch {
 
 pub(super) fn merged_held_since(record: &MergedRecord) -> HeldSince<'_> {
     record.endpoint().zip(record.held_since())
+}
+
+pub(super) fn merged_suspended_since(record: &MergedRecord) -> HeldSince<'_> {
+    record.endpoint().zip(record.suspended_since())
 }
 
 pub(super) fn merged_kept_since(record: &MergedRecord) -> HeldSince<'_> {

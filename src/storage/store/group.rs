@@ -141,6 +141,7 @@ impl GroupBatch {
         self.index_unfinished(key, before.is_some_and(Record::is_unfinished), after.is_unfinished());
         self.index(key, RecordRow::Failed, before.is_some_and(Record::has_failed), after.has_failed());
         self.count(key, Waiting::ForVerdict, before.and_then(held_since), held_since(after));
+        self.count(key, Waiting::ToFinish, before.and_then(suspended_since), suspended_since(after));
         self.index_kept(key, before.and_then(kept_since), kept_since(after));
         size(key, after, encoded)
     }
@@ -193,6 +194,7 @@ impl GroupBatch {
         self.index_unfinished(key, record.is_unfinished(), false);
         self.index(key, RecordRow::Failed, record.has_failed(), false);
         self.count(key, Waiting::ForVerdict, held_since(record), None);
+        self.count(key, Waiting::ToFinish, suspended_since(record), None);
         self.index_kept(key, kept_since(record), None);
         if record.active_grant().is_some() {
             self.delete_part(key, RecordRow::InProgress);
@@ -434,6 +436,11 @@ pub(super) type HeldSince<'a> = Option<(&'a EndpointName, LogTime)>;
 
 pub(super) fn held_since(record: &Record) -> HeldSince<'_> {
     (record.state() == RecordState::OutcomeUnknown).then(|| (&record.endpoint, record.began_at().unwrap_or_default()))
+}
+
+pub(super) fn suspended_since(record: &Record) -> HeldSince<'_> {
+    let is_saga = record.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_kept());
+    (is_saga && record.state().is_free()).then(|| (&record.endpoint, record.began_at().unwrap_or_default()))
 }
 
 pub(super) fn kept_since(record: &Record) -> HeldSince<'_> {

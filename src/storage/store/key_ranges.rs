@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use super::global_rows::{merged_held_since, merged_kept_since};
-use super::group::{held_since, kept_since, require_parsed};
+use super::global_rows::{merged_held_since, merged_kept_since, merged_suspended_since};
+use super::group::{held_since, kept_since, require_parsed, suspended_since};
 use super::{GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, RecordKey, TenantId};
 use crate::base::limits;
@@ -106,14 +106,14 @@ impl GroupStore {
         Ok(found)
     }
 
-    /// Counts the held keys and those with a delivery, from their indexes. The group must not be written meanwhile.
+    /// Counts the keys that wait, from their indexes. The group must not be written meanwhile.
     pub(crate) fn count_held(&self) -> Result<HeldKeys, StoreError> {
         let mut held = HeldKeys::default();
-        for (index, waiting) in [(KeyedRows::Unfinished, Waiting::ForVerdict), (KeyedRows::Kept, Waiting::ToRun)] {
+        for index in [KeyedRows::Unfinished, KeyedRows::Kept] {
             let mut page = self.indexed_keys(index, None, limits::SCAN_PAGE_ROWS)?;
             while let Some(last) = page.last() {
                 let mut counted = GroupBatch::default();
-                page.iter().try_for_each(|key| self.count_key(key, waiting, &mut counted))?;
+                page.iter().try_for_each(|key| self.count_key(key, index, &mut counted))?;
                 counted.take_held().into_iter().for_each(|change| held.apply(change));
                 page = self.indexed_keys(index, Some(last), limits::SCAN_PAGE_ROWS)?;
             }
@@ -121,14 +121,18 @@ impl GroupStore {
         Ok(held)
     }
 
-    fn count_key(&self, key: &RecordKey, waiting: Waiting, counted: &mut GroupBatch) -> Result<(), StoreError> {
-        let is_held = waiting == Waiting::ForVerdict;
-        if self.id().is_global() {
-            let since = if is_held { merged_held_since } else { merged_kept_since };
-            counted.count(key, waiting, None, self.global().record(key)?.as_ref().and_then(since));
+    fn count_key(&self, key: &RecordKey, index: KeyedRows, counted: &mut GroupBatch) -> Result<(), StoreError> {
+        let (own, merged) = match self.id().is_global() {
+            true => (None, self.global().record(key)?),
+            false => (self.record(key)?, None),
+        };
+        let (own, merged) = (own.as_ref(), merged.as_ref());
+        let mut count = |waiting, since| counted.count(key, waiting, None, since);
+        if matches!(index, KeyedRows::Kept) {
+            count(Waiting::ToRun, own.and_then(kept_since).or(merged.and_then(merged_kept_since)));
         } else {
-            let since = if is_held { held_since } else { kept_since };
-            counted.count(key, waiting, None, self.record(key)?.as_ref().and_then(since));
+            count(Waiting::ForVerdict, own.and_then(held_since).or(merged.and_then(merged_held_since)));
+            count(Waiting::ToFinish, own.and_then(suspended_since).or(merged.and_then(merged_suspended_since)));
         }
         Ok(())
     }

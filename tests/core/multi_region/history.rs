@@ -137,7 +137,7 @@ fn signature(actor: &str) -> Signature {
 
 impl History {
     pub(crate) fn new(core: Core, limits: DecisionLimits) -> Self {
-        let context = GlobalContext { now: LogTime::from_unix_ms(1_000), limits };
+        let context = GlobalContext { now: LogTime::from_unix_ms(1_000), limits, clock: None };
         let tagged =
             |mint, time| record_key(&TaggedKey::mint("eu", mint, time, [1; 10]).expect("the key is valid").to_string());
         let mut life = Self {
@@ -278,7 +278,7 @@ impl History {
                 let commit = CommitPosition { epoch, position, region: region(REGIONS[of]) };
                 let envelope = envelope(["e1", "e2", "e3"][pick % 3]);
                 let (late, completed_at) = (own.answer().is_some(), self.context.now);
-                let report = Completion { envelope, commit, late, completed_at };
+                let report = Completion { envelope, commit, late, completed_at, lag_ms: 0 };
                 // A completion does not know whether its grant was flagged.
                 ReplicatedAttempt { phase: ReplicatedPhase::Completed(vec![report]), flagged: None, ..attempt }
             }),

@@ -41,7 +41,7 @@ fn completion() -> impl Strategy<Value = Completion> {
         let commit =
             CommitPosition { epoch: Epoch(epoch), position, region: region(if epoch == 2 { "us" } else { "eu" }) };
         let completed_at = LogTime::from_unix_ms(position);
-        Completion { envelope: envelope(name), commit, late, completed_at }
+        Completion { envelope: envelope(name), commit, late, completed_at, lag_ms: 0 }
     })
 }
 

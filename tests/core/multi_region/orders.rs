@@ -71,7 +71,7 @@ struct Group {
 
 impl Group {
     fn propose(&mut self, command: &GlobalCommand) -> GlobalReply {
-        let context = GlobalContext { now: LogTime::from_unix_ms(5), limits: DecisionLimits::STANDARD };
+        let context = GlobalContext { now: LogTime::from_unix_ms(5), limits: DecisionLimits::STANDARD, clock: None };
         self.world.apply(core, command, &context).reply
     }
 

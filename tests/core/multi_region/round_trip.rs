@@ -21,7 +21,7 @@ pub(crate) fn checked_core(world: &World, command: &GlobalCommand, context: &Glo
 /// Checks that a command is the same after it was written to a log and read.
 pub(crate) fn as_logged(command: &GlobalCommand) {
     let operation = LogOperation::Global(Box::new(GlobalOperation { command: command.clone(), envelopes: Vec::new() }));
-    let batch = Batch { clock_unix_ms: 0, operations: vec![operation] };
+    let batch = Batch { clock_unix_ms: 0, is_dated: false, operations: vec![operation] };
     assert_eq!(batch::decode(batch::encode(&batch)).as_ref(), Ok(&batch));
 }
 

@@ -59,7 +59,8 @@ fn attempt(token: GrantName, phase: ReplicatedPhase) -> ReplicatedAttempt {
 
 /// A grant in every phase, in ascending order of tokens. The first one is `local`.
 fn attempts() -> Vec<ReplicatedAttempt> {
-    let completion = |late| Completion { envelope: ENVELOPE, commit: commit(3, 52), late, completed_at: at(2) };
+    let completion =
+        |late| Completion { envelope: ENVELOPE, commit: commit(3, 52), late, completed_at: at(2), lag_ms: 0 };
     let in_progress = ReplicatedPhase::InProgress { lease_ms: 30_000, lease_revision: 2 };
     vec![
         attempt(token(0, 7, "us-2"), ReplicatedPhase::Completed(vec![completion(false), completion(true)])),
@@ -189,7 +190,7 @@ pub(crate) fn batch() -> Batch {
     operations.extend(regional.map(|command| LogOperation::Epoch { home: home(), command }));
     operations.push(LogOperation::TruncateOutbox { home: home(), epoch, up_to: 53 });
     operations.extend([import(Some(point()), false), import(None, true)]);
-    Batch { clock_unix_ms: AT, operations }
+    Batch { clock_unix_ms: AT, is_dated: false, operations }
 }
 
 pub(crate) fn group() -> GroupRow {

@@ -78,7 +78,7 @@ struct Run {
 /// # Panics
 /// If a line is invalid. The message has the line.
 pub(crate) fn run(name: &str, text: &str) -> (String, Vec<(GlobalDecision, World)>) {
-    let context = GlobalContext { now: LogTime::default(), limits: DecisionLimits::STANDARD };
+    let context = GlobalContext { now: LogTime::default(), limits: DecisionLimits::STANDARD, clock: None };
     let mut run = Run {
         world: World::default(),
         context,
@@ -356,7 +356,7 @@ fn completion(text: &str, here: &CommitPosition, now: LogTime) -> Completion {
             (name, CommitPosition { epoch: Epoch(epoch), position, region: here.region.clone() })
         }
     };
-    Completion { envelope: envelope(name), commit, late, completed_at: now }
+    Completion { envelope: envelope(name), commit, late, completed_at: now, lag_ms: 0 }
 }
 
 fn pair(text: &str) -> (u64, u64) {

@@ -270,7 +270,7 @@ impl FactLog {
         let place = self.facts.iter().position(|other| std::ptr::eq(fact, other))?;
         let longest_ms = retention_ms.max(self.runs_on_ms(token, place));
         let expires_at = later_of(fact.at, key_time_ms).plus_ms(longest_ms);
-        Some(StoredAnswer { token, envelope, completed_at: fact.at, expires_at })
+        Some(StoredAnswer { token, envelope, completed_at: fact.at, expires_at, lag_ms: 0 })
     }
 
     /// The longest lease of the grants that were running before the fact at this index, without the token's own.

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use prost::Message as _;
 use serde_json::{Value, json};
 
@@ -39,7 +40,18 @@ impl Method {
     /// The code of the failure. Most requests are invalid, which only a caller with access finds out.
     async fn call(&self, address: SocketAddr, token: Option<&str>, tenant: &str) -> anyhow::Result<String> {
         let with_tenant = api::LookupRequest { tenant: tenant.to_owned(), key: String::new() };
+        let mut encoded = with_tenant.encode_to_vec();
+        // Its tenant is that of the Reserve in its first field.
+        if self.name().contains("Keep`") {
+            let reserve = Some(api::ReserveRequest { tenant: tenant.to_owned(), ..Default::default() });
+            encoded = api::KeepRequest { reserve, delivery: None }.encode_to_vec();
+        }
         match self {
+            Self::Grpc(name, _) if name.ends_with("/Keep") => {
+                let (mut grpc, keep) =
+                    (ReservationsClient::new(client::channel(address)?), api::KeepRequest::decode(&*encoded)?);
+                Ok(grpc.keep(request(keep, token)?).await.err().map(grpc_code).unwrap_or_default())
+            }
             Self::Grpc(name, has_tenant) => {
                 let message = if *has_tenant { with_tenant } else { api::LookupRequest::default() };
                 let mut grpc = tonic::client::Grpc::new(client::channel(address)?);
@@ -49,9 +61,9 @@ impl Method {
                 Ok(grpc.unary(request(message, token)?, path, codec).await.err().map(grpc_code).unwrap_or_default())
             }
             Self::InSession(_, field) => {
-                let mut encoded = Vec::new();
-                prost::encoding::message::encode(*field, &with_tenant, &mut encoded);
-                let call = api::SessionCall::decode(encoded.as_slice())?.call.context("no such call")?;
+                let mut call = Vec::new();
+                prost::encoding::bytes::encode(*field, &encoded, &mut call);
+                let call = api::SessionCall::decode(call.as_slice())?.call.context("no such call")?;
                 match RawSession::with_token(client::channel(address)?, token).await {
                     Ok(mut session) => code(&mut session, call).await,
                     Err(error) => Ok(grpc_code(error.downcast()?)),
@@ -104,6 +116,10 @@ fn body(target: &str, tenant: &str) -> Value {
         "claim" => json!({ "worker": "w" }),
         "resolve" => {
             json!({ "fencing": { "epoch": 1, "sequence": 1 }, "verdict": "not_executed", "actor": "a", "reason": "r" })
+        }
+        "keep" => {
+            let reserve = json!({ "tenant": tenant, "key": "k", "fingerprint": "aa" });
+            return json!({ "reserve": reserve, "delivery": { "method": "POST", "path": "/" } });
         }
         "traffic" => return json!({ "reporter": "", "sequence": 1, "period_ms": 100 }),
         "conflicts/take" => return json!({ "id": "", "worker": "w" }),

@@ -30,7 +30,17 @@ fn plan(node: &Node, place: &TestFolder) -> anyhow::Result<String> {
     let (export, plan) = (place.root().join("export.csv"), place.root().join("plan.csv"));
     std::fs::write(&export, format!("key,effect\n# complete from={} to={} rows=0\n", ago(5)?, ago(1)?))?;
     let mut command = std::process::Command::new(harness::binary()?);
-    command.args(["reconcile", "--address", &node.address().to_string(), "--tenant", "shop", "--from", "5h", "--endpoint", "charges"]);
+    command.args([
+        "reconcile",
+        "--address",
+        &node.address().to_string(),
+        "--tenant",
+        "shop",
+        "--from",
+        "5h",
+        "--endpoint",
+        "charges",
+    ]);
     let run = command.arg("--effects").arg(export).args(["--margin", "1m", "--plan"]).arg(&plan).output()?;
     ensure!(run.status.code() != Some(2), "{run:?}");
     Ok(std::fs::read_to_string(plan).unwrap_or_default())
@@ -79,10 +89,10 @@ async fn keys_get_their_real_time_after_a_node_was_off() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_period_releases_no_key_of_the_last_release() -> anyhow::Result<()> {
     let place = unpack(&archive_of("0.10.0-killed-17"))?;
-    let node = place.start().run_unhealthy().await?.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
-    let counted = ctl(&node, &format!("key resolve-all acme --since 2020-01-01 {RELEASE}"), 0)?;
+    let node = place.start().run().await?;
+    let counted = ctl(&node, &format!("key resolve-all shop --since 2020-01-01 {RELEASE}"), 0)?;
     ensure!(counted.contains("Resolved 0 of 0") && counted.contains("whose time may be too early"), "{counted}");
-    let counted = ctl(&node, &format!("key resolve-all acme {RELEASE}"), 0)?;
+    let counted = ctl(&node, &format!("key resolve-all shop {RELEASE}"), 0)?;
     ensure!(!counted.contains("Resolved 0 of"), "{counted}");
     node.stop().await
 }

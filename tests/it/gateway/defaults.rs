@@ -40,7 +40,10 @@ async fn a_gateway_whose_volume_is_missing_creates_no_store() -> anyhow::Result<
         start.args(["gateway", "--embedded", "--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0", &data]);
         let run = start.arg(format!("--upstream=http://{}", upstream.address)).kill_on_drop(true).output();
         let run = tokio::time::timeout(harness::START_DEADLINE, run).await.context("it serves")??;
-        ensure!(run.status.code() == Some(2) && String::from_utf8_lossy(&run.stderr).contains("holdfast init"), "{run:?}");
+        ensure!(
+            run.status.code() == Some(2) && String::from_utf8_lossy(&run.stderr).contains("holdfast init"),
+            "{run:?}"
+        );
     }
     std::fs::rename(&away, place.data())?;
     charge("replayed").await?;

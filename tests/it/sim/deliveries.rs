@@ -48,7 +48,7 @@ async fn keep(regions: &Regions, node: u64, key: &str, delivery: &api::Request) 
 /// Makes a held key in the first region.
 async fn held(regions: &Regions) -> anyhow::Result<String> {
     let key = uuid();
-    ReserveCall::new(&key, 1).lease_ms(SHORT_LEASE_MS).granted(regions.at(1)?).await?;
+    ReserveCall::new(&key, 1).once().lease_ms(SHORT_LEASE_MS).granted(regions.at(1)?).await?;
     sleep(Duration::from_millis(SHORT_LEASE_MS.into()) + REPLICATED).await;
     Ok(key)
 }
@@ -68,27 +68,43 @@ async fn run_event(regions: &Regions, node: u64, key: &str) -> anyhow::Result<()
     key_calls::complete(regions.at(node)?, key, &grant, &receipt()).await.map(drop)
 }
 
-#[test]
-fn an_acknowledged_event_outlasts_its_region_and_its_retention() -> anyhow::Result<()> {
-    run(&apart(THREE, ROUND_TRIP)?, async |regions| {
-        let (world, largest) = (&regions.world, delivery(payload::body(1, 1 << 20)));
-        policies::apply(world.api(1)?, 0, SHORT_RETENTION).await?;
-        let key = held(&regions).await?;
-        for _ in 0..2 {
-            ensure!(keep(&regions, 2, &key, &delivery("first")).await? == KEPT);
-            environment::skip(Duration::from_secs(31 * 60));
-            sleep(REPLICATED).await;
-        }
-        ensure!(keep(&regions, 1, &key, &largest).await? == ACKNOWLEDGED);
-        world.crash(&[1]).await;
-        sleep(FAILOVER).await;
-        let record = look_up(world.api(3)?, &key).await?;
-        ensure!(record.acknowledged && record.delivery.as_ref() == Some(&largest), "the 2xx came before the copy");
-        ensure!(keep(&regions, 2, &key, &delivery("third")).await? == ACKNOWLEDGED);
+/// Lets the first region acknowledge the largest delivery, and crashes it at once. Returns the key and that delivery.
+async fn acknowledged_before_a_crash(regions: &Regions) -> anyhow::Result<(String, api::Request)> {
+    let (world, largest) = (&regions.world, delivery(payload::body(1, 1 << 20)));
+    policies::apply(world.api(1)?, 0, SHORT_RETENTION).await?;
+    let key = held(regions).await?;
+    for _ in 0..2 {
+        ensure!(keep(regions, 2, &key, &delivery("first")).await? == KEPT);
+        environment::skip(Duration::from_secs(31 * 60));
+        sleep(REPLICATED).await;
+    }
+    ensure!(keep(regions, 1, &key, &largest).await? == ACKNOWLEDGED);
+    world.crash(&[1]).await;
+    sleep(FAILOVER).await;
+    Ok((key, largest))
+}
 
+#[test]
+fn an_acknowledged_event_outlasts_its_region() -> anyhow::Result<()> {
+    run(&apart(THREE, ROUND_TRIP)?, async |regions| {
+        let (key, largest) = acknowledged_before_a_crash(&regions).await?;
+        operator::declare_lost(&regions.world, 2, "eu").await?;
+        sleep(REPLICATED).await;
+        let record = look_up(regions.world.api(3)?, &key).await?;
+        ensure!(record.acknowledged && record.delivery.as_deref() == Some(&largest), "the 2xx came before the copy");
+        ensure!(keep(&regions, 2, &key, &delivery("third")).await? == ACKNOWLEDGED);
+        expect_kept(&regions, &[2, 3], &[&key]).await
+    })
+}
+
+#[test]
+fn an_acknowledged_event_outlasts_its_retention_and_the_moves_of_its_home() -> anyhow::Result<()> {
+    run(&apart(THREE, ROUND_TRIP)?, async |regions| {
+        let (world, (key, largest)) = (&regions.world, acknowledged_before_a_crash(&regions).await?);
         world.start(&[1]).await;
         regions.until_all_granted(1).await?;
         regions.move_home(2, "eu", 1).await?;
+        let record = look_up(world.api(3)?, &key).await?;
         ensure!(key_calls::resolve(regions.at(3)?, &key, record.fencing, None).await? == Ok(api::KeyState::Released));
         sleep(Duration::from_secs(60)).await;
         world.crash(&[1, 2, 3]).await;
@@ -96,7 +112,7 @@ fn an_acknowledged_event_outlasts_its_region_and_its_retention() -> anyhow::Resu
         regions.until_all_granted(3).await?;
         regions.move_home(2, "eu", 3).await?;
         expect_kept(&regions, &[1, 2, 3], &[&key]).await?;
-        ensure!(look_up(world.api(2)?, &key).await?.delivery == Some(largest));
+        ensure!(look_up(world.api(2)?, &key).await?.delivery == Some(Box::new(largest)));
         run_event(&regions, 2, &key).await?;
         sleep(REPLICATED).await;
         expect_kept(&regions, &[1, 2, 3], &[]).await?;
@@ -137,14 +153,14 @@ fn deliveries_are_encrypted_erased_and_scrubbed_like_responses() -> anyhow::Resu
             let in_files = |node| files_with(&world.disk(node), markers());
             for (key, marker) in [&erased, &done].into_iter().zip(markers()) {
                 ensure!(keep(&regions, 1, key, &delivery(marker.clone())).await? == KEPT);
-                ensure!(look_up(world.api(3)?, key).await?.delivery == Some(delivery(marker)));
+                ensure!(look_up(world.api(3)?, key).await?.delivery == Some(Box::new(delivery(marker))));
             }
             sleep(REPLICATED).await;
             ensure!(in_files(3)?.is_empty() == encrypts, "{}", in_files(3)?);
             run_event(&regions, 1, &done).await?;
             erase(world, Keys::Key(erased.clone())).await?;
             until_done(world.api(1)?, 1).await?;
-            ensure!(look_up(world.api(2)?, &erased).await?.delivery == Some(api::Request::default()));
+            ensure!(look_up(world.api(2)?, &erased).await?.delivery == Some(Box::default()));
             world.nodes().try_for_each(|node| {
                 Some(in_files(node)?).filter(String::is_empty).map(drop).context("a marker is left")
             })

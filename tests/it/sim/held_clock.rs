@@ -77,7 +77,7 @@ fn a_record_expires_after_its_retention_while_a_jump_is_not_accepted() -> anyhow
 #[test]
 fn people_see_the_real_time_while_log_time_is_behind() -> anyhow::Result<()> {
     for (shape, is_off) in [(&["eu"][..], false), (&["eu"], true), (THREE, false), (THREE, true)] {
-        run_scenario_in(&Setting::new(1, shape), 1, async |regions| {
+        run_scenario_in(&Setting::new(1, shape), 1, async move |regions| {
             let (world, [done, held]) = (&regions.world, [uuid(), uuid()]);
             let nodes: Vec<u64> = world.nodes().collect();
             order(regions.at(1)?, &uuid()).await?;
@@ -87,7 +87,7 @@ fn people_see_the_real_time_while_log_time_is_behind() -> anyhow::Result<()> {
             sleep(SWEPT).await;
             let began_ms = clock::wall_unix_ms() - 1_000;
             order(regions.at(1)?, &done).await?;
-            until(regions.at(1)?, ReserveCall::new(&held, 1).lease_ms(SHORT_LEASE_MS), granted).await?;
+            until(regions.at(1)?, ReserveCall::new(&held, 1).once().lease_ms(SHORT_LEASE_MS), granted).await?;
             let policy = "[policy.all]\nendpoints = ['*']\nseverity = 'critical'\n";
             policies::apply(world.api(1)?, 0, policy).await?;
             sleep(SWEPT).await;
@@ -102,10 +102,10 @@ fn people_see_the_real_time_while_log_time_is_behind() -> anyhow::Result<()> {
                 let unfinished = api::ListKeysRequest { unfinished: true, ..Default::default() };
                 let since = api::ListKeysRequest { since_unix_ms: began_ms, ..unfinished.clone() };
                 let before = api::ListKeysRequest { until_unix_ms: began_ms, ..unfinished };
-                ensure!(listed(&regions, *node, since).await? == [held.clone()]);
+                ensure!(listed(&regions, *node, since).await? == [held.as_str()]);
                 ensure!(listed(&regions, *node, before).await?.is_empty());
                 let age = Scraped::of(world.api(*node)?).await?.sum("holdfast_oldest_held_key_age_seconds");
-                ensure!(age < 60.0, "{age}");
+                ensure!((1.0..60.0).contains(&age), "{age}");
             }
             Ok(())
         })?;

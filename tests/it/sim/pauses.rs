@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use futures_util::future::try_join_all;
+use holdfast::base::clock;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::nodes::leaders;
 use super::orders::{receipt, uuid};
@@ -26,8 +27,11 @@ fn three_leaders() -> Setting {
 /// Runs one job through a node. Returns its key, or `None` if it is paused.
 async fn job(regions: &Regions, (kind, worker): (api::WorkKind, u64), fails: bool) -> anyhow::Result<Option<String>> {
     let (key, client) = (uuid(), regions.at(worker % 3 + 1)?);
-    let request =
-        api::ReserveRequest { kind: kind.into(), worker: worker.to_string(), ..ReserveCall::new(&key, 1).message() };
+    let request = api::ReserveRequest {
+        kind: kind.into(),
+        worker: worker.to_string(),
+        ..ReserveCall::new(&key, 1).once().message()
+    };
     let grant = match policies::outcome(client, request).await? {
         Outcome::Granted(grant) => grant,
         Outcome::Limited(limited)
@@ -61,11 +65,11 @@ fn an_outage_holds_few_keys_and_one_trial_runs_at_a_time() -> anyhow::Result<()>
             async || Ok(leaders(&regions.world, 1).await.ok().filter(|all| (1..=3).all(|node| all.contains(&node))));
         crate::harness::until("every node leads", Duration::from_secs(120), is_spread).await?;
         let done = job(&regions, (api::WorkKind::Job, 0), false).await?.unwrap_or_default();
-        let (began, failures) = (Instant::now(), RefCell::new(Vec::new()));
+        let (began, failures) = (clock::monotonic(), RefCell::new(Vec::new()));
         let outage = (0..WORKERS).map(async |worker| {
-            while began.elapsed() < Duration::from_secs(60) {
+            while clock::monotonic().since(began) < Duration::from_secs(60) {
                 match job(&regions, (api::WorkKind::Job, worker), true).await? {
-                    Some(_) => failures.borrow_mut().push(began.elapsed()),
+                    Some(_) => failures.borrow_mut().push(clock::monotonic().since(began)),
                     None => sleep(Duration::from_millis(100)).await,
                 }
             }
@@ -82,12 +86,12 @@ fn an_outage_holds_few_keys_and_one_trial_runs_at_a_time() -> anyhow::Result<()>
             ensure!(ReserveCall::new(&done, 2).replayed(regions.at(node)?).await? == receipt());
         }
 
-        let (returned, slowest) = (Instant::now(), Cell::new(Duration::ZERO));
+        let (returned, slowest) = (clock::monotonic(), Cell::new(Duration::ZERO));
         let recovery = (0..WORKERS).map(async |worker| {
             while job(&regions, (api::WorkKind::Job, worker), false).await?.is_none() {
                 sleep(Duration::from_secs(1)).await;
             }
-            slowest.set(returned.elapsed());
+            slowest.set(clock::monotonic().since(returned));
             anyhow::Ok(())
         });
         try_join_all(recovery).await?;

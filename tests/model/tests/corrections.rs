@@ -67,7 +67,7 @@ impl World {
     fn context(&self) -> KeyContext {
         let key = KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None };
         let (open_epoch, now) = (Some(Epoch(self.epoch)), LogTime::from_unix_ms(1));
-        KeyContext { open_epoch, next_position: self.position, now, key, horizon_ms: None }
+        KeyContext { open_epoch, next_position: self.position, now, key, horizon_ms: None, clock: None }
     }
 
     fn commit(&mut self, kind: CommandKind) -> Outcome<KeyReply> {

@@ -98,6 +98,8 @@ struct World {
     lease_ms: u32,
     /// Whether keys of earlier epochs are in doubt.
     doubts: bool,
+    /// How many attempts a key has had before a grant.
+    earlier_attempts: u32,
     /// Fixed outcomes of Reserve calls, by key.
     forced_outcomes: BTreeMap<String, v1::reserve_response::Outcome>,
     /// How many more checkpoints are stored. Later ones get a stale token.
@@ -244,6 +246,11 @@ impl Region {
 
     pub(crate) fn lease(&self, ms: u32) {
         self.world().lease_ms = ms;
+    }
+
+    /// Sets the number of the attempt in new grants.
+    pub(crate) fn number_attempts(&self, attempt: u32) {
+        self.world().earlier_attempts = attempt - 1;
     }
 
     /// Sets the outcome of Reserve calls for a key.

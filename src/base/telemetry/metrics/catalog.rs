@@ -148,6 +148,10 @@ table! {
             "Events of webhooks that have not run, and whose delivery the store keeps. Reported like held keys.";
         OLDEST_KEPT_EVENT_AGE = Gauge, "holdfast_oldest_kept_event_age_seconds" ["tenant" "endpoint"]
             "Time since the first attempt of the oldest of those events began.";
+        SAGAS_UNFINISHED = Gauge, "holdfast_sagas_unfinished" ["tenant" "endpoint"]
+            "Sagas that no attempt continues, without those whose key is held. Reported like held keys.";
+        OLDEST_UNFINISHED_SAGA_AGE = Gauge, "holdfast_oldest_unfinished_saga_age_seconds" ["tenant" "endpoint"]
+            "Time since the last request of the oldest of those sagas began.";
         PAUSES = Gauge, "holdfast_pauses" ["tenant" "endpoint"]
             "Paused workers of jobs or signed webhooks, plus 1 if the whole endpoint is paused. Every node reports those of its region. An endpoint without any has no sample.";
         VOTES = Gauge, "holdfast_votes" []

@@ -40,7 +40,7 @@ fn large(term: u64, index: u64, bytes: usize) -> LogEntry {
     let operations = vec![open; bytes / 29];
     LogEntry {
         log_id: id(term, index),
-        payload: EntryPayload::Normal(LoggedBatch::new(Batch { clock_unix_ms: 1, operations })),
+        payload: EntryPayload::Normal(LoggedBatch::new(Batch { clock_unix_ms: 1, is_dated: false, operations })),
     }
 }
 
@@ -155,7 +155,7 @@ fn a_change_of_the_configuration_is_applied_only_after_its_sync() {
     let directory = TempDir::new().unwrap();
     let store = open_store(directory.path());
     let (group, (mut thread, mut log, mut machine)) = (store.group(PARTITION), applier_with_manual_log(&store));
-    let batch = Batch { clock_unix_ms: 1, operations: vec![LogOperation::ForgetKeyring] };
+    let batch = Batch { clock_unix_ms: 1, is_dated: false, operations: vec![LogOperation::ForgetKeyring] };
     let entry = LogEntry { log_id: id(1, 0), payload: EntryPayload::Normal(LoggedBatch::new(batch)) };
     append(&mut log, vec![entry.clone()]);
     let mut applying = pin!(machine.apply(stream::iter([Ok((entry, None))])));
@@ -382,7 +382,7 @@ fn a_batch_is_written_once_for_the_disk_and_every_peer() {
 fn an_entry_keeps_its_receive_time_until_another_process_reads_it() {
     let ManualLog { mut thread, mut log, _directory } = manual_log();
     let before = Monotonic::at(Duration::ZERO);
-    let batch = LoggedBatch::new(Batch { clock_unix_ms: 1, operations: vec![LogOperation::Tick] });
+    let batch = LoggedBatch::new(Batch { clock_unix_ms: 1, is_dated: false, operations: vec![LogOperation::Tick] });
     let payload = EntryPayload::Normal(LoggedBatch { received_at: before, ..batch });
     append(&mut log, vec![LogEntry { log_id: id(1, 0), payload }]);
     thread.write_one();

@@ -166,7 +166,7 @@ fn a_single_node_confirms_no_read_before_its_log_is_applied() {
     for epoch in 2..30 {
         let mut operations = vec![open(1); 20_000];
         operations.push(open(epoch));
-        let batch = LoggedBatch::new(Batch { clock_unix_ms: 0, operations });
+        let batch = LoggedBatch::new(Batch { clock_unix_ms: 0, is_dated: false, operations });
         cluster.wait("a large entry", cluster.group(1).raft.client_write(batch)).unwrap();
     }
     let crashed = cluster.crashed_copy(1);

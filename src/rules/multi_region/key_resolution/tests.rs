@@ -52,7 +52,13 @@ fn read_with(home: &Home, own: Option<&Record>, merged: &merge::MergedRecord) ->
 fn completed(envelope: u8, epoch: u64) -> Replicated {
     let commit = CommitPosition { epoch: Epoch(epoch), position: 9, region: RegionName::parse("eu").unwrap() };
     let completed_at = LogTime::from_unix_ms(50);
-    Replicated::Completed(vec![Completion { envelope: Digest([envelope; 32]), commit, late: false, completed_at }])
+    Replicated::Completed(vec![Completion {
+        envelope: Digest([envelope; 32]),
+        commit,
+        late: false,
+        completed_at,
+        lag_ms: 0,
+    }])
 }
 
 /// A regional record with an answer.
@@ -150,6 +156,7 @@ fn later_phases_of_a_grant_are_imported_once() {
         now: LogTime::default(),
         key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None },
         horizon_ms: None,
+        clock: None,
     };
     let Resolution::NeedsImport(granted) = read_with(&home(&[]), None, &merged(&[replicated(1, 4, IN_PROGRESS)]))
     else {
@@ -237,6 +244,7 @@ fn a_removed_key_is_not_revived_by_a_running_lease() {
         now: LogTime::default(),
         key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None },
         horizon_ms: None,
+        clock: None,
     };
     let Resolution::NeedsImport(granted) = read_with(&home(&[]), None, &merged(&[replicated(1, 4, IN_PROGRESS)]))
     else {

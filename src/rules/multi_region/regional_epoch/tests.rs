@@ -157,7 +157,14 @@ pub(in crate::rules::multi_region) fn merged(attempts: &[ReplicatedAttempt]) -> 
 
 fn context() -> KeyContext {
     let key = KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None };
-    KeyContext { open_epoch: Some(Epoch(3)), next_position: 1, now: LogTime::default(), key, horizon_ms: None }
+    KeyContext {
+        open_epoch: Some(Epoch(3)),
+        next_position: 1,
+        now: LogTime::default(),
+        key,
+        horizon_ms: None,
+        clock: None,
+    }
 }
 
 /// The tokens of the grants to import.
@@ -222,6 +229,7 @@ fn an_answer_is_imported_if_the_region_has_a_record() {
         commit: CommitPosition { epoch: Epoch(1), position: 9, region: RegionName::parse("eu").unwrap() },
         late: false,
         completed_at: LogTime::default(),
+        lag_ms: 0,
     };
     let own = import(
         None,

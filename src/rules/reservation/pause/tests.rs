@@ -101,8 +101,8 @@ fn a_long_outage_costs_two_keys_a_minute() {
 fn bad_messages_in_a_row_do_not_stop_a_queue() {
     for workers in [1, 4] {
         let mut queue = Queue::of(workers);
-        queue.run(30, |_, number| number < 8);
-        assert!(queue.held == 8 && queue.done > 50 && queue.pauses.paused().is_empty(), "{} are done", queue.done);
+        queue.run(60, |_, number| number < 8);
+        assert!(queue.held == 8 && queue.done > 150 && queue.pauses.paused().is_empty(), "{} are done", queue.done);
     }
     let mut queue = Queue::of(1);
     queue.run(1, |_, number| number % 5 < 4);

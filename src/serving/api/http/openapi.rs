@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use utoipa::OpenApi;
 
 use super::responses::{
-    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer,
+    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeepAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer,
 };
 use super::schemas;
 
@@ -56,7 +56,7 @@ use super::schemas;
         super::error_index,
         super::error_page,
     ),
-    components(schemas(ReserveAnswer, PeekAnswer, CompleteAnswer, ReleaseAnswer, ExtendAnswer, CheckpointAnswer, ClaimAnswer)),
+    components(schemas(ReserveAnswer, PeekAnswer, CompleteAnswer, ReleaseAnswer, ExtendAnswer, CheckpointAnswer, ClaimAnswer, KeepAnswer)),
 )]
 struct Document;
 
@@ -126,7 +126,7 @@ mod tests {
     fn every_operation_has_a_tag_a_summary_and_a_response() {
         let document = document();
         let paths = document["paths"].as_object().expect("paths");
-        assert_eq!(paths.len(), 26);
+        assert_eq!(paths.len(), 27);
         for (path, operations) in paths {
             for (method, operation) in operations.as_object().expect("operations") {
                 let name = format!("{method} {path}");

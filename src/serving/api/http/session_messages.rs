@@ -151,7 +151,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
         "extend" => Call::Extend(call::<requests::ExtendRequest>(body)?.into_message()),
         "checkpoint" => Call::Checkpoint(call::<requests::CheckpointRequest>(body)?.into_message()?),
         "peek" => Call::Peek(call::<requests::ReserveRequest>(body)?.into_message()?),
-        "keep" => Call::Keep(call::<requests::KeepRequest>(body)?.into_message()?),
+        "keep" => Call::Keep(Box::new(call::<requests::KeepRequest>(body)?.into_message()?)),
         "claim" => Call::Claim(call::<requests::ClaimRequest>(body)?.into_message()?),
         "lookup" => call(body).map(|LookupRequest { tenant, key }| Call::Lookup(v1::LookupRequest { tenant, key }))?,
         // An operator's decision: unknown members are refused.

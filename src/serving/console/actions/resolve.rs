@@ -230,8 +230,9 @@ fn is_recorded(visit: &Visit<'_>, record: &v1::Record, request: &v1::ResolveRequ
     let has_response = match (&request.verdict, &record.envelope) {
         (Some(Verdict::Executed(sent)), Some(stored)) => {
             let filter = response_filter(visit, &request.tenant, &record.endpoint).unwrap_or_default();
-            let content_type =
-                |of: &v1::Envelope| of.headers.iter().find(|one| one.name == "content-type").map(|one| one.value.clone());
+            let content_type = |of: &v1::Envelope| {
+                of.headers.iter().find(|one| one.name == "content-type").map(|one| one.value.clone())
+            };
             let is_same = sent.body == stored.body && content_type(sent) == content_type(stored);
             sent.status == stored.status && (is_same || filter.may_withhold())
         }

@@ -10,7 +10,7 @@ use http::StatusCode;
 use maud::{Html, html};
 
 use super::{Done, Form, Signer, invalid, resolve};
-use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, SelectedKey};
+use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, SelectedKey, Subject};
 use crate::serving::api::config::default_deadline;
 use crate::serving::api::error::ApiError;
 use crate::serving::api::grpc::Services;
@@ -35,8 +35,13 @@ struct Run {
 }
 
 pub(super) async fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
-    let (filter, with_failures) = (key_list::filter(visit)?, !visit.params.get("with_failures").is_empty());
-    let selection = bulk_verdict::select(&visit.console.services, &filter, with_failures, |_| ()).await;
+    let filter = key_list::filter(visit)?;
+    let (subject, flag) = match ["sagas", "with_failures"].map(|name| !visit.params.get(name).is_empty()) {
+        [true, _] => (Subject::Sagas, " --sagas"),
+        [false, true] => (Subject::WithFailures, " --with-failures"),
+        [false, false] => (Subject::Held, ""),
+    };
+    let selection = bulk_verdict::select(&visit.console.services, &filter, subject, |_| ()).await;
     let selection = selection.map_err(|failure| match failure {
         CallFailure::Later(why) => Refusal::new(StatusCode::SERVICE_UNAVAILABLE, sentence(&why)),
         CallFailure::OfKey(why) | CallFailure::Fatal(why) => invalid(sentence(&why)),
@@ -55,17 +60,16 @@ pub(super) async fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         (table([Text("Endpoint"), Number("Keys")], rows, ""))
     };
     let endpoints = selection.endpoints.keys().map(|endpoint| (filter.tenant.as_str(), endpoint.as_str()));
-    let failures = if with_failures { " --with-failures" } else { "" };
     Ok(Form {
         title: "Resolve all that match".to_owned(),
         explanation,
-        subject: &["tenant", "endpoint", "cause", "since", "until", "with_failures"],
+        subject: &["tenant", "endpoint", "cause", "since", "until", "with_failures", "sagas"],
         seen: seen.finish().to_string(),
         fields: resolve::verdict_fields(visit, selection.keys.len(), endpoints, None),
         confirmation: Some("resolve"),
         button: "Resolve",
         command: format!(
-            "holdfast ctl key resolve-all {}{failures} (--not-executed | --executed-status STATUS) --reason TEXT",
+            "holdfast ctl key resolve-all {}{flag} (--not-executed | --executed-status STATUS) --reason TEXT",
             key_list::filter_flags(visit)
         ),
         keys: selection.keys,

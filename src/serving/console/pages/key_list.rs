@@ -12,7 +12,7 @@ use crate::serving::console::layout::Refusal;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Number, Optional, Text};
 use crate::serving::console::widgets::{
-    count, endpoint_link, fencing, key_link, state_badge, keys_link, name, sentence, table, time, user,
+    count, endpoint_link, fencing, key_link, keys_link, name, sentence, state_badge, table, time, user,
 };
 
 /// The parameters that select keys besides tenant and state, each with its label and an example. The command has flags with
@@ -60,7 +60,9 @@ pub(in crate::serving::console) fn filter(visit: &Visit<'_>) -> Result<v1::ListK
     let invalid = |why: String| Refusal::new(StatusCode::BAD_REQUEST, sentence(&why));
     // A list of all scopes must not pass for that of one: its verdict would release the keys of other callers.
     if !text("scope").is_empty() {
-        return Err(invalid("a scope finds only a single key: enter that key, or empty the scope to list all keys".to_owned()));
+        return Err(invalid(
+            "a scope finds only a single key: enter that key, or empty the scope to list all keys".to_owned(),
+        ));
     }
     let moment = |field| match text(field) {
         "" => Ok(0),
@@ -85,7 +87,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
     }
     let limit = u32::try_from(limits::CONSOLE_ROWS).ok();
     let request = in_listed_state(v1::ListKeysRequest { after: after.to_owned(), limit, ..filter(visit)? }, wanted);
-    let may_resolve = visit.may_act() && ["outcome_unknown", "failed"].contains(&wanted);
+    let may_resolve = visit.may_act() && ["outcome_unknown", "failed", "unfinished"].contains(&wanted);
     // A response fits the keys of one endpoint only.
     let may_select = may_resolve && !request.endpoint.is_empty();
     let page = queries::list_keys(&visit.console.services.router, request).await?;
@@ -112,14 +114,15 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
     ];
     let if_empty = if page.next.is_empty() { "No key matches." } else { "None so far. The next page reads on." };
     let failures = (wanted == "failed").then_some(("with_failures", "yes"));
-    let all = Vec::from_iter([("tenant", tenant)].into_iter().chain(given_filters(visit)).chain(failures));
+    let sagas = (wanted == "unfinished").then_some(("sagas", "yes"));
+    let all = Vec::from_iter([("tenant", tenant)].into_iter().chain(given_filters(visit)).chain(failures).chain(sagas));
     Ok(html! {
         form method="post" action="/console/resolve" {
             input type="hidden" name="token" value=(visit.viewer.form_token);
             (table(columns, rows, if_empty))
             @if may_resolve && (!page.keys.is_empty() || !page.next.is_empty()) {
                 p.buttons {
-                    a.button href=(link("resolve-all", &all)) { "Resolve all that match" }
+                    a.button href=(link("resolve-all", &all)) { @if sagas.is_some() { "End all sagas that match" } @else { "Resolve all that match" } }
                     @if may_select { button { "Resolve the selected keys" } button.select-all type="button" { "Select all" } }
                 }
             }

@@ -6,7 +6,6 @@ use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Html, html};
 
-use crate::serving::api::queries::UNDATED;
 use super::{doubt, key_list, selection_value};
 use crate::base::clock;
 use crate::base::humanize::{self, shell_word};
@@ -14,12 +13,14 @@ use crate::base::ids::key_in_scope;
 use crate::rules::policy::response_filter::WITHHELD;
 use crate::serving::api::decode;
 use crate::serving::api::error::ApiError;
+use crate::serving::api::queries::UNDATED;
 use crate::serving::console::layout::{Page, Refusal};
 use crate::serving::console::sampler::PEER_TIMEOUT;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Optional, Text};
 use crate::serving::console::widgets::{
-    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, state_badge, table, time, user,
+    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, state_badge, table, time,
+    user,
 };
 
 pub(super) async fn page(visit: &Visit<'_>) -> Page {
@@ -99,7 +100,9 @@ pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str 
     let header =
         |name: &str| envelope.headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);
     match (header(WITHHELD), header("holdfast-replay-unavailable")) {
-        (None, None) if has_failed(record) => "It has failed, possibly after its effect. Every retry gets the stored failure.",
+        (None, None) if has_failed(record) => {
+            "It has failed, possibly after its effect. Every retry gets the stored failure."
+        }
         _ if has_failed(record) => {
             "It has failed, possibly after its effect. The response is not stored, so every retry gets 409 replay-unavailable."
         }
@@ -179,7 +182,10 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         ("Endpoint", endpoint_link(tenant, &record.endpoint)),
         ("Path", html! { @if !record.path.is_empty() { "stored, and protected like a response" } }),
         ("Correlation id", html! { @if !record.correlation_id.is_empty() { (name(&record.correlation_id)) } }),
-        ("Begun", html! { (moment(record.began_at_unix_ms)) @if !record.dated && !record.cause.is_empty() { div.hint { (UNDATED) } } }),
+        (
+            "Begun",
+            html! { (moment(record.began_at_unix_ms)) @if !record.dated && !record.cause.is_empty() { div.hint { (UNDATED) } } },
+        ),
         ("Cause", html! { @if !record.cause.is_empty() { (user(&record.cause)) (explained(&record.cause)) } }),
         (
             "Last grant",
@@ -210,9 +216,16 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         ("Expires", moment(record.expires_at_unix_ms)),
     ];
     let events = record.history.iter().enumerate().map(|(place, event)| {
-        [time(event.at_unix_ms), cell(event_name(record, place, event)), html! { code { (fencing(event.fencing)) } }, user(&event.detail)]
+        [
+            time(event.at_unix_ms),
+            cell(event_name(record, place, event)),
+            html! { code { (fencing(event.fencing)) } },
+            user(&event.detail),
+        ]
     });
-    let is_open = is_in_doubt || [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state());
+    let is_open = is_in_doubt
+        || [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state())
+        || record.state() == v1::KeyState::Released && (record.checkpoint.is_some() || record.delivery.is_some());
     let has_data = record.envelope.is_some()
         || record.checkpoint.is_some()
         || record.delivery.is_some()

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use holdfast_client::proto::v1;
 use maud::{Html, html};
 
-use crate::reports::health::kinds;
 use crate::base::humanize;
 use crate::reports::health::RegionCondition;
+use crate::reports::health::kinds;
 use crate::serving::api::{regions, registration};
 use crate::serving::console::layout::Page;
 use crate::serving::console::sampler::Sample;

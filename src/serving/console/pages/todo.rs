@@ -1,4 +1,4 @@
-//! To do: keys in doubt, unknown outcomes, kept events and open conflicts, oldest first.
+//! To do: keys in doubt, unknown outcomes, kept events, unfinished sagas and open conflicts, oldest first.
 
 use holdfast_client::proto::v1;
 use maud::{Html, html};
@@ -16,7 +16,7 @@ use crate::serving::console::widgets::{
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
     let doubt = super::doubt::section(visit).await;
-    let mut body = html! { (doubt) (unknown_outcomes(visit)) (kept_events(visit)) };
+    let mut body = html! { (doubt) (unknown_outcomes(visit)) (kept_events(visit)) (unfinished_sagas(visit)) };
     if !visit.region.is_single_region() {
         command.push_str("; holdfast ctl conflicts");
         let conflicts = open_conflicts(visit).await?;
@@ -78,6 +78,25 @@ fn kept_events(visit: &Visit<'_>) -> Html {
                 (runbook_link("unknown-outcomes", "Runbook"))
             }
             (table([Text("Endpoint"), Number("Events"), Text("Oldest event"), Text("Action")], rows, ""))
+            (pager)
+        }
+    }
+}
+
+/// The sagas that no attempt continues. Held ones are among the unknown outcomes.
+fn unfinished_sagas(visit: &Visit<'_>) -> Html {
+    let sagas = visit.region.key_queries().suspended();
+    let total: u64 = sagas.iter().map(|one| one.keys).sum();
+    let (shown, pager) = visit.window("sagas_from", &sagas);
+    let rows = shown.iter().map(|one| endpoint_row(visit, one, "unfinished"));
+    html! {
+        @if total > 0 {
+            h2 { "Unfinished sagas " (badge(Level::Warning, humanize::count(total))) }
+            p.hint {
+                "Their work is done in part. A retry or a worker continues them, and until then their keys do not expire. "
+                (runbook_link("unknown-outcomes", "Runbook"))
+            }
+            (table([Text("Endpoint"), Number("Sagas"), Text("Oldest request"), Text("Action")], rows, ""))
             (pager)
         }
     }

@@ -196,7 +196,8 @@ struct System {
     calls: u32,
 }
 
-const CONTEXT: GlobalContext = GlobalContext { now: LogTime::from_unix_ms(5), limits: DecisionLimits::STANDARD };
+const CONTEXT: GlobalContext =
+    GlobalContext { now: LogTime::from_unix_ms(5), limits: DecisionLimits::STANDARD, clock: None };
 
 fn key() -> RecordKey {
     record_key("k")
@@ -412,6 +413,7 @@ impl System {
             now: CONTEXT.now,
             key: OPAQUE,
             horizon_ms: None,
+            clock: None,
         };
         let decision = reservation::decide(here.record.as_ref(), command, &context);
         if let Some(after) = decision.record {
@@ -550,6 +552,7 @@ impl System {
             now: CONTEXT.now,
             key: OPAQUE,
             horizon_ms: None,
+            clock: None,
         };
         if let Some(mut record) = import(here.record.as_ref(), &found, &context) {
             for attempt in record.attempts.iter_mut().filter(|_| self.without == Without::VoidImported) {

@@ -144,7 +144,8 @@ impl World {
         }
         let sequence = before.map_or(1, |key| key.sequence + 1);
         let checkpoint = before.and_then(|key| key.checkpoint.clone());
-        let granted = v1::Granted { checkpoint: checkpoint.clone(), ..self.grant(sequence, 1, false) };
+        let granted =
+            v1::Granted { checkpoint: checkpoint.clone(), ..self.grant(sequence, self.earlier_attempts + 1, false) };
         let key = Key { nonce: request.nonce.to_vec(), sequence, held: true, envelope: None, fingerprint, checkpoint };
         self.keys.insert(request.key.clone(), key);
         Outcome::Granted(granted)

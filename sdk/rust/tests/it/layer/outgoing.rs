@@ -142,3 +142,32 @@ async fn a_step_has_its_child_key_and_a_random_key_in_a_handler_is_reported() ->
     ensure!(sent.lock().expect("no panic")[0].contains_key("holdfast-fencing-token"));
     Ok(())
 }
+
+/// The bank has stored a 400 under the first key of the step, and a 500 under the second.
+#[tokio::test]
+async fn a_step_takes_its_next_key_only_after_the_refusal_of_an_earlier_attempt() -> anyhow::Result<()> {
+    for (attempt, is_replayed, sends) in [(2, true, 2), (2, false, 1), (1, true, 1)] {
+        let (bench, sent) = (Bench::new(Rules::default()).await?, Sent::default());
+        bench.region.number_attempts(attempt);
+        let seen = Arc::clone(&sent);
+        let bank = Outgoing::new(tower::service_fn(move |request: Request<Bytes>| {
+            let mut seen = seen.lock().expect("no panic");
+            seen.push(request.headers().clone());
+            let response = Response::builder().status(if seen.len() == 1 { 400 } else { 500 });
+            std::future::ready(response.header("idempotent-replayed", is_replayed.to_string()).body(()))
+        }));
+        let order = move |request: AppRequest| {
+            let (bank, execution) = (bank.clone().attempts(1), request.extensions().get::<Execution>().cloned());
+            async move {
+                let execution = execution.expect("a protected request");
+                let is_sent = bank.send_step(&execution, "charge", charge("http://bank/")).await.is_ok();
+                let children = ["charge", "charge#2"].map(|step| format!("\"{}\"", execution.child(step)));
+                answer(if is_sent { 201 } else { 500 }, &[], full(children.join(" ")))
+            }
+        };
+        let ordered = bench.send(order, post("order-1", "{}")).await?;
+        let children = Vec::from_iter(std::str::from_utf8(&ordered.body)?.split(' ').take(sends));
+        ensure!(keys(&sent) == children, "{:?} in attempt {attempt}", keys(&sent));
+    }
+    Ok(())
+}

@@ -159,7 +159,7 @@ impl KeyAnswer {
             path: nonempty(record.path),
             correlation_id: nonempty(record.correlation_id),
             revision: record.revision,
-            delivery: record.delivery.map(delivery),
+            delivery: record.delivery.map(|kept| delivery(*kept)),
             acknowledged: record.acknowledged.then_some(true),
         })
     }
