@@ -273,7 +273,7 @@ test("a key that is not found names the likely cause, and blanks around a scope 
 test("a scope without a key lists nothing, and releases the keys of no other scope", async () => {
   const [tenant, scope] = ["scopes", "ada"];
   await hold("of-another-caller", { tenant });
-  const list = await visitor.page("keys", { tenant, scope, state: "outcome_unknown" });
+  const list = await visitor.get("keys", { tenant, scope, state: "outcome_unknown" });
   assert.deepEqual(list.expect(400, /A scope finds only a single key/).links("Resolve all that match"), []);
   (await visitor.get("resolve-all", { tenant, scope })).expect(400, /A scope finds only a single key/);
   assert.equal((await reserve(node, "of-another-caller", { tenant })).outcome, "outcome_unknown");
@@ -285,8 +285,8 @@ test("an erased failure is no success, and a key in quotes or a reversed period 
   assert.doesNotMatch((await keyPage("erased-500")).expect(200, /It has failed.*replay-unavailable/).text, /It ran/);
   const [unquoted] = (await keyPage('"erased-500"')).expect(200, /these quotes/).links("Look it up without them.");
   (await visitor.page(unquoted ?? assert.fail())).expect(200, /It has failed/);
-  (await visitor.page("keys", { tenant: TENANT, since: "1h", until: "2h" })).expect(400, /period ends before/);
-  (await visitor.page("keys", { tenant: TENANT, since: "2027-01-08 20:34:30" })).expect(400, /has no time zone/);
+  (await visitor.get("keys", { tenant: TENANT, since: "1h", until: "2h" })).expect(400, /period ends before/);
+  (await visitor.get("keys", { tenant: TENANT, since: "2027-01-08 20:34:30" })).expect(400, /has no time zone/);
 });
 
 test("To do shows how far a run is", async () => {

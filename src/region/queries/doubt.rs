@@ -54,7 +54,7 @@ pub(crate) enum Gap {
     /// The cluster was restored, or a majority has forgotten committed entries.
     #[error(
         "the cluster was restored, or has forgotten entries, and the keys that it has lost cannot be known: a key without a \
-         record, such as any new UUID, is granted with the flag, also under `hold`"
+         record, such as any new UUID, is refused until the loss is accepted, and then granted with the flag, also under `hold`"
     )]
     Restore,
 }

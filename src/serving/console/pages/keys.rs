@@ -19,8 +19,8 @@ use crate::serving::console::sampler::PEER_TIMEOUT;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Optional, Text};
 use crate::serving::console::widgets::{
-    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, state_badge, table, time,
-    user,
+    Level, cell, counted, duration, endpoint_link, facts, fencing, key_state, name, notice, runbook_link, state_badge,
+    table, time, user,
 };
 
 pub(super) async fn page(visit: &Visit<'_>) -> Page {
@@ -226,11 +226,17 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
     let is_open = is_in_doubt
         || [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state())
         || record.state() == v1::KeyState::Released && (record.checkpoint.is_some() || record.delivery.is_some());
+    let losses = &visit.region.cluster_config().losses;
+    let is_stopped = record.envelope.is_none() && losses.stopped.iter().any(|stopped| stopped.as_str() == tenant);
+    let loss = (losses.is_closed || is_stopped).then_some(
+        "Every retry is refused until the loss of keys is accepted. The rest of this page applies from then on.",
+    );
     let has_data = record.envelope.is_some()
         || record.checkpoint.is_some()
         || record.delivery.is_some()
         || !record.path.is_empty();
     html! {
+        @if let Some(text) = loss { (notice(Level::Urgent, text)) }
         @if !is_in_doubt { (verdict) }
         @if visit.may_act() {
             p.buttons {

@@ -38,6 +38,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
                 @if tenant.and_then(|tenant| tenant.last_move.as_ref()).is_some_and(|part| !part.is_primary) {
                     " " span.tag { "secondary" }
                 }
+                @if config.losses.stopped.contains(*id) { " " (badge(Level::Urgent, "stopped")) }
                 @if tenant.is_none() { " " span.tag { "not registered" } }
             },
             quota(*share),
