@@ -7,6 +7,7 @@ the schema may be refused for one of the reasons below, which the field's descri
 import itertools
 import json
 import os
+import re
 
 import requests
 import schemathesis
@@ -27,6 +28,9 @@ def is_said(code: str, field: str, body: dict) -> bool:
     if code == "token-invalid":
         # Those that the schema's texts make are no token, and one that was granted is another key's.
         return True
+    if field == "delivery.path":
+        return not re.fullmatch(r"/[\w/]{0,8000}", body["delivery"]["path"], re.ASCII)
+    body = body.get("reserve", body)
     if code == "verdict-invalid" and field == "envelope.status":
         return body["envelope"]["status"] < 200
     if code == "key-invalid":
@@ -54,6 +58,9 @@ def accepted_as_documented(ctx, response, case):
         return
     problem = json.loads(response.content)
     body = case.body if isinstance(case.body, dict) else {}
+    # The tester takes a listed key such as `a%9f` for an encoded one, and sends a replacement character in its place.
+    if "%EF%BF%BD" in response.request.url:
+        return
     if not is_said(problem["code"], problem.get("field") or "", body):
         raise AssertionError(f"a request that fits the schema is refused: {problem['code']}: {problem['detail']}")
 

@@ -85,9 +85,9 @@ fn add_security(document: &mut Value) {
     }
 }
 
-/// Rules that the types cannot express: which fields of a request exclude each other, and that the endpoint's default
-/// name contains the path. A field that is null is absent.
-fn exclusive_fields() -> [(&'static str, Value); 2] {
+/// Rules that the types cannot express: which fields of a request exclude each other, what a Keep needs, and that the
+/// endpoint's default name contains the path. A field that is null is absent.
+fn exclusive_fields() -> [(&'static str, Value); 3] {
     let absent = json!({ "type": "null" });
     let (text, object) = (json!({ "type": "string" }), json!({ "type": "object" }));
     let named = json!({ "type": "string", "minLength": 1 });
@@ -107,7 +107,13 @@ fn exclusive_fields() -> [(&'static str, Value); 2] {
     let executed = json!({ "verdict": { "const": "executed" }, "envelope": { "type": "object" } });
     let not_executed = json!({ "verdict": { "const": "not_executed" }, "envelope": absent });
     let resolved = json!([{ "required": ["envelope"], "properties": executed }, { "properties": not_executed }]);
-    [("ReserveRequest", fingerprinted), ("ResolveRequest", resolved)]
+    let of_webhook = json!({ "kind": { "enum": ["signed_webhook", "unverified_webhook"] }, "fingerprint": text });
+    let whole = json!({ "partial": { "const": false }, "path": { "type": "string", "pattern": "^/" } });
+    let kept = json!([{ "properties": {
+        "reserve": { "required": ["kind", "fingerprint"], "properties": of_webhook },
+        "delivery": { "properties": whole },
+    } }]);
+    [("ReserveRequest", fingerprinted), ("ResolveRequest", resolved), ("KeepRequest", kept)]
 }
 
 #[cfg(test)]

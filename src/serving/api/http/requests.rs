@@ -89,7 +89,8 @@ pub(super) struct KeepRequest {
     /// The Reserve of the delivery, with `fingerprint` and the `kind` of a webhook.
     #[schema(value_type = ReserveRequest)]
     reserve: JsonObject<ReserveRequest>,
-    /// The whole delivery, with the header `host`. Of its credentials it has only the signatures.
+    /// The whole delivery, with the header `host`. Of its credentials it has only the signatures. Its path has to be
+    /// valid in a request line, with at most 8 KiB.
     #[schema(value_type = FingerprintedRequest)]
     delivery: JsonObject<FingerprintedRequest>,
 }
