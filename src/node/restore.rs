@@ -222,7 +222,11 @@ impl RestoreSource {
         let restart = Restart { epoch, now, retention_ms, hides_until, signature };
         let mut batch = LogBatch::default();
         for group in groups {
-            group.append_restart((me, at.clone()), self.first_operations(group.group(), &restart), &mut batch)?;
+            group.append_restart(
+                (me, at.clone()),
+                (now, self.first_operations(group.group(), &restart)),
+                &mut batch,
+            )?;
         }
         self.store.log().write(batch)?;
         self.store.close(false)?;

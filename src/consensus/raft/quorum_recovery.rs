@@ -212,16 +212,16 @@ impl RecoveredGroup {
     pub(crate) fn append_restart(
         &self,
         (me, at): (NodeId, Address),
-        operations: Vec<LogOperation>,
+        (now, operations): (LogTime, Vec<LogOperation>),
         batch: &mut LogBatch,
     ) -> Result<(), StoreError> {
         let sole_voter = Members::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, Arc::new(at))]))
             .map_err(|_| CodecError::Field { what: "a log entry", field: "membership" })?;
-        // A clock of 0 leaves log time unchanged. The next leader advances it.
+        // A restore raises the cluster to the newest version, so its entries are dated.
         let batches = operations.chunks(limits::MAX_BATCH_OPERATIONS).map(|part| {
             EntryPayload::Normal(LoggedBatch::new(Batch {
-                clock_unix_ms: 0,
-                is_dated: false,
+                clock_unix_ms: now.unix_ms(),
+                is_dated: true,
                 operations: part.to_vec(),
             }))
         });

@@ -11,6 +11,7 @@ use crate::key_calls::AGREEMENT_TIMEOUT;
 use crate::machine_faults::{self, Requirement};
 use crate::personal_data::ctl;
 use crate::released_clusters::{archive_of, unpack};
+use crate::restore::{accept_loss, restore};
 use crate::{clock, policies};
 
 const POLICY: &str = "[policy.charges]\nendpoints = ['charges']\nseverity = 'critical'\nlease = '1s'\n";
@@ -83,6 +84,25 @@ async fn keys_get_their_real_time_after_a_node_was_off() -> anyhow::Result<()> {
     let earlier = place.start().wrapped_by(machine_faults::faketime("-2h")?).run().await?;
     policies::apply(earlier.address(), 0, POLICY).await?;
     earlier.stop().await?;
+    nothing_is_released_by_its_log_time(&place, place.start()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_get_their_real_time_after_the_restore_of_an_old_backup() -> anyhow::Result<()> {
+    if !machine_faults::available(&[Requirement::Faketime])? {
+        return Ok(());
+    }
+    let (old, place) = (TestFolder::new()?, TestFolder::new()?);
+    let earlier = old.start().wrapped_by(machine_faults::faketime("-2h")?).run().await?;
+    policies::apply(earlier.address(), 0, POLICY).await?;
+    let backups = old.root().join("backups");
+    ctl(&earlier, &format!("backup --to {}", backups.display()), 0)?;
+    earlier.stop().await?;
+    restore(place.data(), &["--from", &backups.to_string_lossy()]).await?;
+    let node = place.start().run_unhealthy().await?.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
+    accept_loss(node.address()).await?;
+    ensure!(ctl(&node, "audit --since 1h", 0)?.contains("was restored"), "the restore has the time of its backup");
+    node.stop().await?;
     nothing_is_released_by_its_log_time(&place, place.start()).await
 }
 
