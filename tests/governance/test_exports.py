@@ -100,7 +100,7 @@ def test_one_run_names_all_problems(shop: Shop) -> None:
     text = "effect,amount,key\nch_1,5,paid\n" + "fee,1,\n" * 50 + 'ch_2,"5\n"x,damaged\nch_3,5,lost\nTRAILER,53\n'
     shop.effects.write_text(text)
     code, printed = try_seal(shop)
-    assert (code, len(printed.splitlines())) == (2, 5)
+    assert (code, len(printed.splitlines())) == (2, 4)
     assert all(part in printed for part in ["line 3:", "49 more lines", "line 53:", "line 56:", "--keep '*'"]), printed
     shop.effects.write_text(text.replace('"x', '"'))
     flags = ["--skip-keyless", "--skip", "effect=TRAILER", "--keep", "effect=*"]

@@ -253,7 +253,7 @@ async fn the_commands_that_secure_a_cluster_work() -> anyhow::Result<()> {
         (REGION, ""),
         ("holdfast setup create region.toml", ""),
         ("sed 's|/etc/holdfast|payments/node-1|; s|/var/lib/holdfast|data|' payments/node-1/node.toml > node.toml", ""),
-        ("holdfast init --data-dir data", "the node with the data directory data creates …"),
+        ("holdfast init --data-dir data", "a node or gateway that runs on data within ten minutes creates …"),
         ("holdfast server --config node.toml &", "… serving …address=10.0.0.1:7400…"),
         ("holdfast ctl --address unix:data/admin.sock token create ops --role operator > ops.token", ""),
         ("export HOLDFAST_ADDRESS=https://10.0.0.1:7400 HOLDFAST_TOKEN_FILE=ops.token", ""),

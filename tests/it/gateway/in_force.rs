@@ -46,6 +46,25 @@ async fn an_overridden_policy_is_urgent_and_the_named_route_mends_it() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_under_which_a_retry_runs_again_needs_the_flag() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let upstream = Upstream::start(|_, _| Behaviour::Answer(answer("422 Partly Booked", &[], ""))).await?;
+    let (node, file) = (place.start().run().await?, place.root().join("policies.toml"));
+    apply(node.address(), 0, &format!("{CHARGES}response.skip_statuses = ['408']")).await?;
+    fs::write(&file, format!("{CHARGES}response.skip_statuses = ['408', '422']"))?;
+    let line = format!("holdfast ctl --address http://{} policy apply {} --reason r", node.address(), file.display());
+    for (flag, effects) in [("", 1), ("--shorten", 3)] {
+        let (_, output) = run(&format!("{line} {flag}")).await?;
+        let gateway = with_routes(&place, node.address(), &upstream, &["/v1/charges"], &[]).await?;
+        for _ in 0..2 {
+            gateway.charge(&format!("order{flag}"), "{}").await?;
+        }
+        ensure!(upstream.effects() == effects, "{} effects after: {output}", upstream.effects());
+    }
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_listed_method_without_keys_is_urgent() -> anyhow::Result<()> {
     const TRANSFERS: &str = "[policy.transfers]\nendpoints = ['PUT /v1/transfers/{id}']\nseverity = 'critical'\n";
     let paths = &["/v1/transfers/{id}", "/{*rest}"];
