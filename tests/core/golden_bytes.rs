@@ -322,6 +322,8 @@ fn messages() {
     message("entry-v1-batch", &batch);
     message("entry-v1-membership", &membership);
     message("group-state-v1", &samples::group_state());
+    let term_starts = vec![pb::TermStart { term: 3, index: 5, clock_unix_ms: 900 }];
+    message("group-state-v1-terms", &pb::GroupState { term_starts, ..samples::group_state() });
     message("group-state-v1-elapsed", &pb::GroupState { clock_lead_ms: 7_200_000, ..samples::group_state() });
     message("group-state-v1-joined", &samples::joined_state());
     message("identity-v1", &samples::identity());

@@ -370,6 +370,7 @@ pub(crate) fn group_state() -> pb::GroupState {
         spanning: Vec::new(),
         vote_floor: 0,
         clock_jumps: Vec::new(),
+        term_starts: Vec::new(),
     }
 }
 

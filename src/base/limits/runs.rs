@@ -14,5 +14,7 @@ pub const SAVE_MARKS_MS: u64 = 5_000;
 pub(crate) const MAX_LEADER_CHANGES: usize = 64;
 /// The entries after its start whose marks a replica keeps, in a byte each. Clients that ran before return within seconds.
 pub(crate) const EARLY_MARKS: usize = 8_192;
+/// The terms whose entries have a known mark. Each start of a region's nodes takes a few, and each is in every write of the state.
+pub(crate) const MARKED_TERMS: usize = 16;
 /// When a caller retries a key that waits for an operator after a loss, in milliseconds: that takes minutes at least.
 pub(crate) const LOSS_RETRY_MS: u64 = 5_000;

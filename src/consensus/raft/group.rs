@@ -314,9 +314,9 @@ impl Group {
         self.state().position()
     }
 
-    /// The mark in the position of an entry, if it is among the first that were applied since the start.
-    pub(crate) fn early_mark(&self, index: u64) -> Option<u8> {
-        self.applied.early_marks.get(index)
+    /// The mark in the position of an applied entry, if it is known.
+    pub(crate) fn mark_at(&self, index: u64) -> Option<u8> {
+        self.state().mark_at(index, &self.applied.early_marks)
     }
 
     /// The index of the last entry in this node's log. Unlike that of [`Group::progress`], it is never outdated.

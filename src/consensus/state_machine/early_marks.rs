@@ -1,5 +1,5 @@
 //! The marks of the first entries that a replica applies after its start. If it was started on older data, they replace
-//! entries whose positions clients remember, with other marks.
+//! entries whose positions clients remember, with other marks. From version 18 of the cluster, `term_starts` has the marks.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

@@ -10,8 +10,11 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::HomeId;
 use crate::base::time::LogTime;
 use crate::consensus::state_machine::clock_jumps::ClockJumps;
+use crate::consensus::state_machine::early_marks::EarlyMarks;
 use crate::consensus::state_machine::regional_home::RegionalHome;
+use crate::consensus::state_machine::term_starts::TermStarts;
 use crate::rules::cluster_config::ClusterConfig;
+use crate::rules::cluster_config::positions::mark_of;
 use crate::rules::multi_region::Home;
 use crate::rules::multi_region::state::LossCause;
 use crate::storage::codec::token::ClusterKey;
@@ -34,6 +37,8 @@ pub struct GroupState {
     pub(super) accepted_clock_unix_ms: u64,
     /// The accepted jumps, which delay expiry.
     pub(super) clock_jumps: ClockJumps,
+    /// When the last terms began.
+    pub(super) term_starts: TermStarts,
     /// The homes in a regional log.
     pub homes: Arc<BTreeMap<HomeId, RegionalHome>>,
     /// The cluster keys, the current one first. Only partition 0 has any.
@@ -62,6 +67,16 @@ impl GroupState {
     #[must_use]
     pub fn position(&self) -> u64 {
         self.applied.map_or(0, |id| id.index)
+    }
+
+    /// The mark in the position of that entry.
+    pub(crate) fn mark(&self) -> u8 {
+        self.term_starts.mark(self.position()).unwrap_or(mark_of(self.log_time))
+    }
+
+    /// The mark of an applied entry, if it is known. `early` has those of entries that are not dated.
+    pub(in crate::consensus) fn mark_at(&self, index: u64, early: &EarlyMarks) -> Option<u8> {
+        if self.term_starts.0.is_empty() { early.get(index) } else { self.term_starts.mark(index) }
     }
 
     /// The time by which records expire and lost epochs stop hiding keys, at the log time `now`. It is behind that for a
@@ -185,6 +200,9 @@ impl GroupState {
             wire::message(to, 13, jump);
         }
         wire::number(to, 14, self.clock_lead_ms);
+        for start in self.term_starts.0.iter() {
+            wire::message(to, 15, start);
+        }
     }
 
     /// Reads the stored message, which has neither the cluster configuration nor the homes of a global group.
@@ -202,6 +220,7 @@ impl GroupState {
             next_audit: message.next_audit,
             vote_floor: message.vote_floor,
             clock_jumps: ClockJumps(message.clock_jumps),
+            term_starts: TermStarts(message.term_starts.into()),
             ..Self::default()
         })
     }
@@ -310,6 +329,7 @@ mod tests {
             vote_floor: 70,
             clock_jumps: vec![pb::ClockJump { skipped_ms: 8, last_deadline_unix_ms: 9 }],
             clock_lead_ms: 7_200_000,
+            term_starts: vec![pb::TermStart { term: 3, index: 5, clock_unix_ms: 900 }],
         }
     }
 

@@ -34,6 +34,7 @@ mod regional_home;
 mod rewrites;
 mod state_reader;
 mod sweep;
+mod term_starts;
 mod usage_delta;
 mod votes;
 
@@ -163,6 +164,9 @@ impl StateMachine {
         self.unwritten.started_at.get_or_insert_with(clock::monotonic);
         self.unwritten.operations = self.unwritten.operations.saturating_add(batch.operations.len());
         self.clock = batch.is_dated.then_some(LogTime::from_unix_ms(batch.clock_unix_ms));
+        if batch.is_dated {
+            self.state.term_starts.add(position, batch.clock_unix_ms);
+        }
         let is_accepted = batch.clock_unix_ms <= self.state.accepted_clock_unix_ms;
         let advanced = advance(self.state.log_time, batch.clock_unix_ms, self.state.clock_lead_ms, is_accepted);
         (self.state.log_time, self.state.clock_held) = (advanced.to, advanced.is_clock_ahead);

@@ -6,22 +6,29 @@
 //! Otherwise one faulty client could disturb every tenant.
 
 use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::base::ids::{Epoch, HomeId, TenantId};
 use crate::base::limits;
+use crate::base::telemetry::LogThrottle;
 use crate::region::calls::{Located, ReserveCall, ReserveOutcome};
 use crate::region::partition::Partition;
 use crate::rules::cluster_config::losses::RECONCILE_CLIENT;
 use crate::rules::cluster_config::positions::{PositionOrigin, Seen};
+
+/// How often the log says that clients remember another cluster.
+const NOTICE_PERIOD: Duration = Duration::from_mins(10);
 
 /// The clients that have seen entries which this node lacks as the leader.
 #[derive(Default)]
 pub(crate) struct ClientsAhead {
     /// The tenants that this node has stopped, until the cluster configuration has them.
     pub(crate) unrecorded: watch::Sender<BTreeSet<(PositionOrigin, TenantId)>>,
+    /// Limits the log of clients that remember another cluster.
+    strangers: Mutex<Option<LogThrottle>>,
 }
 
 /// How this node's log compares with what a caller has seen.
@@ -31,6 +38,8 @@ pub(super) enum Comparison {
     Applied,
     /// It may not have, so only a confirmed leader responds.
     Unapplied,
+    /// The position is of another cluster, or of an origin that this node has not applied. Only a confirmed leader responds.
+    OtherCluster,
     /// It lacks that, by positions from this origin. If this node leads, the entries are lost.
     Missing(PositionOrigin),
 }
@@ -51,6 +60,27 @@ impl ClientsAhead {
                 partition = %partition.id(),
                 "a client has seen more of the log than its leader has, so the cluster may have lost data: see \
                  docs/operations/outdated-data.md"
+            );
+        }
+    }
+
+    /// Logs a caller that has used another cluster, unless a restore or a move of its tenant explains that. It stops
+    /// nothing: an operator has created this cluster on purpose, but may not know that its callers had another.
+    pub(super) fn notice_other_cluster(&self, call: &ReserveCall, partition: &Partition) {
+        let (config, tenant) = (partition.homes.cluster_config(), &call.key.tenant);
+        if config.tenants.get(tenant).is_some_and(|known| known.last_move.is_some())
+            || partition.group.state().restore_hides_for_ms() > 0
+        {
+            return;
+        }
+        let mut throttle = self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(calls) = throttle.get_or_insert(LogThrottle::new(NOTICE_PERIOD)).count() {
+            tracing::warn!(
+                %tenant,
+                client = call.client_version,
+                calls,
+                "a client has used another cluster before: if this one was created in its place, retries of its keys run \
+                 again. Restore a backup of it, or see docs/operations/outdated-data.md"
             );
         }
     }
@@ -89,14 +119,15 @@ impl Partition {
         let Some(position) = call.seen_position else { return Comparison::Applied };
         let (origin, applied) = (self.homes.cluster_config().losses.origin, self.group.position());
         let (index, mark) = match origin.read(self.id(), position, applied) {
-            Seen::Earlier => return Comparison::Applied,
-            Seen::Foreign => return Comparison::Unapplied,
+            Seen::Earlier if !origin.is_of_other_cluster(self.id(), position, applied) => return Comparison::Applied,
+            Seen::Foreign if !origin.exists() => return Comparison::Unapplied,
+            Seen::Earlier | Seen::Foreign => return Comparison::OtherCluster,
             Seen::Entry { index, mark } => (index, mark),
         };
         // The applied position would not do: a follower may apply an entry before its leader does.
         let is_missing = match index > applied {
             true => index > self.group.last_index(),
-            false => mark.zip(self.group.early_mark(index)).is_some_and(|(seen, own)| seen != own),
+            false => mark.zip(self.group.mark_at(index)).is_some_and(|(seen, own)| seen != own),
         };
         // Regions have one origin. A node that has just converted its data may have none yet.
         let may_be_of_other_log = self.global_view.is_some() || !origin.exists();

@@ -282,8 +282,10 @@ impl<'a> ReserveRun<'a> {
     /// Also notes if entries that the caller has seen are missing.
     fn has_applied_what_was_seen(&mut self) -> bool {
         let comparison = self.partition.compare_with_seen(self.call);
-        if let Comparison::Missing(origin) = comparison {
-            self.client_ahead = Some(origin);
+        match comparison {
+            Comparison::Missing(origin) => self.client_ahead = Some(origin),
+            Comparison::OtherCluster => self.service.clients_ahead.notice_other_cluster(self.call, self.partition),
+            Comparison::Applied | Comparison::Unapplied => {}
         }
         comparison == Comparison::Applied
     }

@@ -91,7 +91,7 @@ impl Partition {
     pub(crate) fn location(&self, home: HomeId, epoch: Epoch) -> KeyLocation {
         let leader = self.group.leader().leader;
         let state = self.group.state();
-        let position = self.homes.cluster_config().losses.origin.position(self.id(), state.position(), state.log_time);
+        let position = self.homes.cluster_config().losses.origin.position(self.id(), state.position(), state.mark());
         KeyLocation { home, partition: self.id(), epoch, position, leader }
     }
 

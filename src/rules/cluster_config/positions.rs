@@ -2,7 +2,7 @@
 //!
 //! A position is one number, so clients of every release keep it. From version 17 of the cluster on it shows more than the
 //! index of an entry: it counts from an origin that other clusters and partitions do not have, and it ends with a mark of
-//! the entry's log time. A log that went back and has grown again has other marks.
+//! the entry: of its log time, and from version 18 on of the time at which its term began. A log that went back and has grown again has other marks.
 //!
 //! Positions stay below 2⁵³, which JavaScript represents exactly.
 
@@ -40,6 +40,12 @@ pub(crate) const fn mark_of(time: LogTime) -> u8 {
     scatter(time).to_be_bytes()[0] >> (8 - MARK_BITS)
 }
 
+/// The mark of an entry whose term began at this time. The marks of two such terms agree only by chance, for each index anew.
+pub(crate) const fn mark_in_term(began_unix_ms: u64, index: u64) -> u8 {
+    let term = scatter(LogTime::from_unix_ms(began_unix_ms));
+    mark_of(LogTime::from_unix_ms((term ^ (term >> 32)).wrapping_mul(index.wrapping_mul(2) | 1)))
+}
+
 /// Fibonacci hashing: times that are close give unrelated high bits.
 const fn scatter(time: LogTime) -> u64 {
     time.unix_ms().wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -73,10 +79,15 @@ impl PositionOrigin {
         position >= LOWEST
     }
 
-    /// The position of an entry, after which the log had this time.
-    pub(crate) fn position(self, partition: PartitionId, index: u64, time: LogTime) -> u64 {
+    /// Whether a position is of a cluster with another origin, which an accepted loss does not explain.
+    pub(crate) fn is_of_other_cluster(self, partition: PartitionId, position: u64, known_index: u64) -> bool {
+        self.exists() && Self::is_in(position) && self.position(partition, known_index, 0).abs_diff(position) > REACH
+    }
+
+    /// The position of an entry with this mark.
+    pub(crate) fn position(self, partition: PartitionId, index: u64, mark: u8) -> u64 {
         match self.exists() {
-            true => self.of(partition).saturating_add(index << MARK_BITS | u64::from(mark_of(time))),
+            true => self.of(partition).saturating_add(index << MARK_BITS | u64::from(mark)),
             false => index,
         }
     }
@@ -114,11 +125,11 @@ mod tests {
     fn a_position_is_read_as_it_was_made_and_only_by_its_own_log() {
         for (now, later) in times().zip(times().skip(1)) {
             let origin = PositionOrigin::first(now);
-            let position = origin.position(FIRST, 900, now);
+            let position = origin.position(FIRST, 900, mark_of(now));
             assert_eq!(origin.read(FIRST, position, 5), Seen::Entry { index: 900, mark: Some(mark_of(now)) });
-            assert!(position < origin.position(FIRST, 901, later));
+            assert!(position < origin.position(FIRST, 901, mark_of(later)));
             assert_eq!(origin.read(PartitionId(1), position, 5), Seen::Earlier);
-            assert_eq!(origin.read(FIRST, origin.position(PartitionId(1), 900, now), 5), Seen::Foreign);
+            assert_eq!(origin.read(FIRST, origin.position(PartitionId(1), 900, mark_of(now)), 5), Seen::Foreign);
             assert_eq!(origin.read(FIRST, 900, 5), Seen::Earlier, "of a cluster before version 17");
             assert_eq!(PositionOrigin::default().read(FIRST, position, 5), Seen::Foreign);
             assert!(!matches!(PositionOrigin::first(later).read(FIRST, position, 5), Seen::Entry { .. }));
@@ -129,12 +140,12 @@ mod tests {
     fn lost_positions_end_with_the_origin_and_all_fit_into_a_double() {
         let mut origin = PositionOrigin::first(LogTime::default());
         for now in times() {
-            let (lost, accepted) = (origin.position(FIRST, 1_000_000_000, now), origin.after_loss());
+            let (lost, accepted) = (origin.position(FIRST, 1_000_000_000, mark_of(now)), origin.after_loss());
             assert_eq!(accepted.read(FIRST, lost, 5), Seen::Earlier);
-            assert!(matches!(origin.read(FIRST, accepted.position(FIRST, 9, now), 5), Seen::Entry { .. }));
+            assert!(matches!(origin.read(FIRST, accepted.position(FIRST, 9, mark_of(now)), 5), Seen::Entry { .. }));
             origin = origin.after_restore(now).after_loss();
             assert!(!matches!(origin.read(FIRST, lost, 5), Seen::Entry { .. }));
-            assert!(origin.position(PartitionId(1_023), 1 << 44, now) < 1 << 53);
+            assert!(origin.position(PartitionId(1_023), 1 << 44, mark_of(now)) < 1 << 53);
         }
     }
 }

@@ -132,6 +132,48 @@ async fn a_node_on_a_snapshot_of_its_volume_repeats_no_effect() -> anyhow::Resul
     Ok(())
 }
 
+/// Another gateway lets every log outgrow the lost positions. One of those in 64 has the right mark by chance, so the first
+/// gateway asks for keys of all partitions, of which each is refused from then on.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_is_noticed_after_the_log_has_grown_and_the_node_has_restarted() -> anyhow::Result<()> {
+    let mut shop = Shop::open().await?;
+    let (snapshot, settings) = (shop.place.root().join("snapshot"), shop.place.root().join("gateway.toml"));
+    shop.node.pause()?;
+    copy(shop.place.data(), &snapshot).await?;
+    shop.node.signal(rustix::process::Signal::CONT)?;
+    shop.charge_all("executed").await?;
+    shop.node.kill()?;
+    std::fs::remove_dir_all(shop.place.data())?;
+    std::fs::rename(&snapshot, shop.place.data())?;
+    shop.node = shop.start.run_secured().await?;
+    let other = Gateway::start(&shop.place, &["--config", &settings.to_string_lossy()]).await?;
+    let first = std::mem::replace(&mut shop.gateway, other);
+    for number in 0..30 * KEYS {
+        ensure!(shop.charge(&format!("other-{number}")).await? == "executed");
+    }
+    shop.node.kill()?;
+    shop.node = shop.start.run_secured().await?;
+    shop.gateway = first;
+    let mut statuses = Vec::new();
+    for number in 0..KEYS {
+        statuses.push(shop.charge(&format!("order-{number}")).await?);
+    }
+    ensure!(statuses.last().is_some_and(|last| last == "in-doubt"), "{statuses:?}");
+    ensure!(shop.bank.effects() == 1 + 31 * KEYS + statuses.iter().filter(|status| *status != "in-doubt").count());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_was_created_anew_is_logged_by_itself_and_by_its_gateway() -> anyhow::Result<()> {
+    let mut shop = Shop::open().await?;
+    shop.node.kill()?;
+    std::fs::remove_dir_all(shop.place.data())?;
+    shop.node = shop.start.clone().without("--auth").run().await?;
+    shop.charge("known").await?;
+    shop.node.until_logged(&["a client has used another cluster before"]).await?;
+    shop.gateway.until_logged("the store is another cluster than before", 1).await.map(drop)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_shows_a_snapshot_that_no_client_has_noticed() -> anyhow::Result<()> {
     let mut shop = Shop::open().await?;

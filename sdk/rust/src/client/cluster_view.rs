@@ -368,6 +368,13 @@ impl ClusterView {
         if partition >= partitions.get() {
             return true;
         }
+        if !far && self.position(partition).is_some_and(|known| is_other_cluster(known, epoch.position)) {
+            self.positions.fill(0);
+            tracing::warn!(
+                "the store is another cluster than before: unless it was restored or the tenant was moved, it lacks all \
+                 earlier keys, and their retries run again"
+            );
+        }
         if let Some(position) = self.positions.get_mut(index).filter(|_| !far) {
             *position = epoch.position.max(*position);
         }
@@ -455,4 +462,9 @@ impl Member {
 pub(super) fn url(address: &str, settings: &Settings) -> String {
     let address = address.trim_end_matches('/');
     if address.contains("://") { address.to_owned() } else { format!("{}://{address}", settings.scheme()) }
+}
+
+/// Each cluster counts its positions from an origin of its own. Those are at least 2⁴⁴, and almost never within 2⁴⁰ of another.
+fn is_other_cluster(known: u64, new: u64) -> bool {
+    known.min(new) >= 1 << 44 && known.abs_diff(new) > 1 << 40
 }
