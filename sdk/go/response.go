@@ -45,8 +45,9 @@ var neverStored = strings.Fields(`b3 connection content-length date keep-alive p
 	x-b3-traceid x-cloud-trace-context x-correlation-id x-request-id`)
 
 // Headers with these endings hand out a credential. Whoever may look up keys could act as the caller with one.
-var credentialEndings = strings.Fields(`access-token api-key auth-token authorization csrf-token id-token jwt refresh-token
-	security-token session-token set-cookie subject-token xsrf-token`)
+var credentialEndings = strings.Fields(`access-token api-key api-token auth-token authorization csrf-token id-token jwt
+	private-token refresh-token secret security-token session-id session-token set-cookie subject-token vault-token x-token
+	xsrf-token`)
 
 // Response is what every retry of a key gets.
 type Response struct {

@@ -47,19 +47,25 @@ pub const NEVER_STORED: [&str; 28] = [
 const OWN_PREFIXES: [&str; 4] = ["holdfast-", "idempotency-", "idempotent-", "repeatability-"];
 
 /// Endings of the names of response headers that hand out a credential.
-const CREDENTIALS: [&str; 13] = [
+const CREDENTIALS: [&str; 19] = [
     "access-token",
     "api-key",
+    "api-token",
     "auth-token",
     "authorization",
     "csrf-token",
     "id-token",
     "jwt",
+    "private-token",
     "refresh-token",
+    "secret",
     "security-token",
+    "session-id",
     "session-token",
     "set-cookie",
     "subject-token",
+    "vault-token",
+    "x-token",
     "xsrf-token",
 ];
 

@@ -31,7 +31,7 @@ const SEVERITIES = {
 
 /** Headers that hand out a credential. Whoever may look up keys could act as the caller with one. */
 const CREDENTIAL =
-  /((access|auth|csrf|id|refresh|security|session|subject|xsrf)-token|api-key|authorization|jwt|set-cookie)$/;
+  /((access|api|auth|csrf|id|private|refresh|security|session|subject|vault|x|xsrf)-token|api-key|authorization|jwt|secret|session-id|set-cookie)$/;
 /** Stands for all headers that can be stored, except credentials. */
 const ALL_HEADERS = "*";
 

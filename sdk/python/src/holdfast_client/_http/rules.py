@@ -30,8 +30,8 @@ _NEVER_STORED = frozenset(
 )
 # Endings of headers that hand out a credential. Whoever may look up keys could act as the caller with one.
 _CREDENTIALS = tuple(
-    """access-token api-key auth-token authorization csrf-token id-token jwt refresh-token security-token session-token
-    set-cookie subject-token xsrf-token""".split()
+    """access-token api-key api-token auth-token authorization csrf-token id-token jwt private-token refresh-token
+    secret security-token session-id session-token set-cookie subject-token vault-token x-token xsrf-token""".split()
 )
 _OWN_PREFIXES = ("holdfast-", "idempotency-", "idempotent-", "repeatability-")
 _SUCCESSES = range(200, 300)

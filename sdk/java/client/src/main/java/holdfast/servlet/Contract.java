@@ -30,8 +30,9 @@ record Contract(
 
     /** Endings of headers that hand out a credential. Whoever may look up keys could act as the caller with one. */
     private static final List<String> CREDENTIALS = List.of("""
-            access-token api-key auth-token authorization csrf-token id-token jwt refresh-token security-token
-            session-token set-cookie subject-token xsrf-token""".split("\\s"));
+            access-token api-key api-token auth-token authorization csrf-token id-token jwt private-token
+            refresh-token secret security-token session-id session-token set-cookie subject-token vault-token x-token
+            xsrf-token""".split("\\s"));
 
     /** What follows an attempt without an outcome. */
     enum OnLapse {
