@@ -98,7 +98,8 @@ async fn keys_get_their_real_time_after_the_restore_of_an_old_backup() -> anyhow
     let backups = old.root().join("backups");
     ctl(&earlier, &format!("backup --to {}", backups.display()), 0)?;
     earlier.stop().await?;
-    restore(place.data(), &["--from", &backups.to_string_lossy()]).await?;
+    let backup = holdfast::storage::backup::backups_in(&backups)?.remove(0);
+    restore(place.data(), &["--from", &backup.to_string_lossy()]).await?;
     let node = place.start().run_unhealthy().await?.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
     accept_loss(node.address()).await?;
     ensure!(ctl(&node, "audit --since 1h", 0)?.contains("was restored"), "the restore has the time of its backup");

@@ -398,3 +398,11 @@ fn a_verdict_is_checked() {
     let wrong = v1::Envelope { status: 0, ..envelope() };
     assert_eq!(executed(wrong), Some((Code::EnvelopeInvalid, "envelope.status")));
 }
+
+#[test]
+fn a_delivery_is_kept_without_its_pseudo_headers() {
+    let headers = [":path", "host"].map(|name| v1::Header { name: name.to_owned(), value: "a".into() }).to_vec();
+    let request = v1::Request { method: "POST".to_owned(), path: "/".to_owned(), headers, ..Default::default() };
+    let kept = validate::delivery(request).unwrap().headers;
+    assert_eq!(Vec::from_iter(kept.iter().map(|header| header.name.as_str())), ["host"]);
+}

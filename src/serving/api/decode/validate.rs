@@ -36,7 +36,7 @@ const DELIVERY_HEADERS: HeaderRules = HeaderRules {
     field: "delivery.headers",
     malformed: Code::InputInvalid,
     too_large: Code::InputInvalid,
-    allows_pseudo_headers: false,
+    allows_pseudo_headers: true,
 };
 
 const REQUEST_HEADERS: HeaderRules = HeaderRules {
@@ -235,7 +235,9 @@ pub(super) fn delivery(delivery: v1::Request) -> Result<pb::Delivery, ApiError> 
         );
     }
     check_headers(&headers, DELIVERY_HEADERS)?;
-    let headers = headers.into_iter().map(|v1::Header { name, value }| pb::Header { name, value }).collect();
+    // Servers of HTTP/2 list `:path` and the like among the headers. No client can send those as such.
+    let headers = headers.into_iter().filter(|header| !header.name.starts_with(':'));
+    let headers = headers.map(|v1::Header { name, value }| pb::Header { name, value }).collect();
     Ok(pb::Delivery { method, path, headers, body })
 }
 
