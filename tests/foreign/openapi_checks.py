@@ -61,6 +61,8 @@ def accepted_as_documented(ctx, response, case):
     # The tester takes a listed key such as `a%9f` for an encoded one, and sends a replacement character in its place.
     if "%EF%BF%BD" in response.request.url:
         return
+    if problem.get("field") == "until_unix_ms" and int(case.query["until_unix_ms"]) <= int(case.query["since_unix_ms"]):
+        return
     if not is_said(problem["code"], problem.get("field") or "", body):
         raise AssertionError(f"a request that fits the schema is refused: {problem['code']}: {problem['detail']}")
 

@@ -33,7 +33,7 @@ struct ListQuery {
     /// Only keys whose last request began at this time or later.
     #[param(minimum = 0)]
     since_unix_ms: Option<i64>,
-    /// Only keys whose last request began before this time.
+    /// Only keys whose last request began before this time. It has to be later than `since_unix_ms`.
     #[param(minimum = 0)]
     until_unix_ms: Option<i64>,
     /// `next` of the previous page.
