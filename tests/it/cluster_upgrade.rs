@@ -57,10 +57,10 @@ async fn a_new_cluster_starts_at_the_newest_version() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the last release, which takes minutes the first time.
-fn released_program() -> anyhow::Result<PathBuf> {
+/// Builds a release, by default the last one. That takes minutes the first time.
+fn released_program(version: Option<&str>) -> anyhow::Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released");
-    let built = Command::new(&script).stdin(Stdio::null()).stderr(Stdio::inherit()).output()?;
+    let built = Command::new(&script).args(version).stdin(Stdio::null()).stderr(Stdio::inherit()).output()?;
     ensure!(built.status.success(), "{} ended with {}", script.display(), built.status);
     Ok(PathBuf::from(String::from_utf8(built.stdout)?.trim_end()))
 }
@@ -77,7 +77,7 @@ async fn replace_program(cluster: &mut Cluster, node: u64, program: &Path) -> an
 /// Upgrades a cluster under load: one node returns to the released program, and leaders are killed while the programs are
 /// mixed. The released program refuses the data afterwards.
 async fn upgrade_under_load(config: ClusterConfig) -> anyhow::Result<()> {
-    let (seed, released, current) = (harness::seed(97)?, released_program()?, harness::binary()?);
+    let (seed, released, current) = (harness::seed(97)?, released_program(None)?, harness::binary()?);
     cluster::with_cluster(config.program(&released), async |cluster| {
         let work = start_work_before_upgrade(cluster, seed).await?;
         let mut nemesis = NodeNemesis::new(seed);
@@ -205,7 +205,8 @@ async fn soak_three_old_regions_are_converted_and_switch_to_registration() -> an
     if soak::out().is_none() {
         return Ok(());
     }
-    let (seed, released) = (harness::seed(96)?, released_program()?);
+    // No later release creates a cluster at an older version.
+    let (seed, released) = (harness::seed(96)?, released_program(Some("0.9.0"))?);
     let at_11 = || ["env", "HOLDFAST_INITIAL_VERSION=11"].map(str::to_owned).to_vec();
     let config = ClusterConfig::default().program(&released).under(1, at_11());
     let mut random = SeededRng::new(seed);

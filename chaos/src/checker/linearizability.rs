@@ -226,7 +226,7 @@ impl Search<'_> {
         let Some(last) = state.last else { return granted(state, op, attempt, answer) };
         match last.phase {
             Phase::InProgress { .. } if last.request != attempt.request => unchanged(OperationOutcome::Mismatch),
-            Phase::InProgress { .. } if last.nonce == attempt.nonce => repeated(state, last, answer),
+            Phase::InProgress { .. } if last.nonce == attempt.nonce => repeated(state, op, last, answer),
             Phase::InProgress { .. } => unchanged(OperationOutcome::InProgress),
             Phase::Lapsed if self.of_key.on_lapse == OnLapse::Hold => unchanged(OperationOutcome::OutcomeUnknown),
             Phase::Lapsed if last.request != attempt.request => unchanged(OperationOutcome::Mismatch),
@@ -248,7 +248,7 @@ impl Search<'_> {
         let refused = || answer.is_none_or(|answer| answer == OperationOutcome::NotClaimable).then(|| state.clone());
         let (Some(last), None) = (state.last, state.answer) else { return refused() };
         match last.phase {
-            Phase::InProgress { .. } if last.nonce == nonce => repeated(state, last, answer),
+            Phase::InProgress { .. } if last.nonce == nonce => repeated(state, op, last, answer),
             Phase::Lapsed => granted(state, op, &Attempt { nonce, request: last.request, lease_ms }, answer),
             Phase::InProgress { .. } | Phase::Released => refused(),
         }
@@ -369,11 +369,13 @@ fn granted(state: &State, op: &Op, attempt: &Attempt, answer: Option<OperationOu
 }
 
 /// `Reserve` that returns the current grant again, for its own nonce.
-fn repeated(state: &State, last: LastGrant, answer: Option<OperationOutcome>) -> Option<State> {
+fn repeated(state: &State, op: &Op, last: LastGrant, answer: Option<OperationOutcome>) -> Option<State> {
     let Some(answer) = answer else { return Some(state.clone()) };
     let OperationOutcome::Granted { token, repeated: true, flagged, checkpoint } = answer else { return None };
     let known = last.token.map_or(state.newest < Some(token), |known| known == token);
-    if !known || flagged != last.flagged || checkpoint != state.checkpoint {
+    // R9: a later epoch adds the flag while one before it is not settled.
+    let is_flag_right = flagged == last.flagged || flagged && op.epoch > Some(token.epoch);
+    if !known || !is_flag_right || checkpoint != state.checkpoint {
         return None;
     }
     let mut next = state.clone();

@@ -238,3 +238,17 @@ fn many_indefinite_calls_stay_within_the_search_limit() {
     forged.call(reserve(4), OperationOutcome::InProgress);
     forged.violates(OnLapse::Regrant, Rule::CompletionLost);
 }
+
+#[test]
+fn only_a_later_epoch_adds_the_flag_to_a_repeated_grant() {
+    let in_epoch = |epoch| {
+        let token = super::token(7);
+        let again = OperationOutcome::Granted { token, repeated: true, flagged: true, checkpoint: None };
+        let mut forged = HistoryBuilder::default();
+        forged.call(reserve(1), OperationOutcome::Unknown).call(reserve(1), again);
+        forged.history.ops[1].epoch = Some(epoch);
+        forged
+    };
+    in_epoch(1).violates(OnLapse::Regrant, Rule::NotLinear);
+    in_epoch(3).is_accepted(OnLapse::Regrant);
+}
