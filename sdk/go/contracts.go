@@ -107,5 +107,5 @@ func (c *contracts) fetch(request *pb.GetContractRequest, entry *contractEntry) 
 		entry.renewAt = time.Now().Add(unknownContractPeriod)
 	}
 	close(entry.fetching)
-	entry.fetching = nil
+	entry.fetching, entry.waitUntil = nil, time.Time{}
 }
