@@ -15,8 +15,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".holdfast.v1.EndpointTraffic")
-        // They are rare, and would enlarge the calls and answers that every request moves.
+        // They are rare or large, and would enlarge the calls and answers that every request moves.
         .boxed(".holdfast.v1.SessionCall.call.keep")
+        .boxed(".holdfast.v1.SessionCall.call.end")
+        .boxed(".holdfast.v1.ReserveRequest.sender")
+        .boxed(".holdfast.v1.EndRequest.sender")
         .boxed(".holdfast.v1.Record.delivery")
         .compile_fds(descriptors)?;
     let generated = out.join("holdfast.v1.rs");

@@ -410,10 +410,58 @@ pub struct Fingerprint {
     /// The digest: 1-64 bytes. Cheap to clone, since a grant, its record and its token share it.
     pub digest: Arc<[u8]>,
     /// The caller that the key belongs to, from version 17 of the cluster. `None` if anyone may use the key.
-    pub owner: Option<CallerDigest>,
+    pub owner: Option<Owner>,
 }
 
-/// A digest of the credentials and the host name of a request, which middleware computes.
+/// The caller that a key belongs to: a [`CallerDigest`], or from version 18 of the cluster a digest of the host name and
+/// one part for each credential. `rules::caller` says what a part is.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Owner(Arc<[u8]>);
+
+impl Owner {
+    pub(crate) const PART_BYTES: usize = 10;
+    /// The first byte of an owner with parts. No such owner has the length of a digest.
+    const WITH_PARTS: u8 = 1;
+
+    /// `None` if the bytes are neither form.
+    #[must_use]
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let owner = Self(bytes.into());
+        (owner.joint_digest().is_some() || owner.parts().is_some()).then_some(owner)
+    }
+
+    pub(crate) fn of_parts(host: [u8; 4], parts: impl Iterator<Item = [u8; Self::PART_BYTES]>) -> Self {
+        Self([Self::WITH_PARTS].into_iter().chain(host).chain(parts.flatten()).collect())
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub(crate) fn joint_digest(&self) -> Option<CallerDigest> {
+        (*self.0).try_into().ok().map(CallerDigest)
+    }
+
+    pub(crate) fn parts(&self) -> Option<&[[u8; Self::PART_BYTES]]> {
+        let [Self::WITH_PARTS, _, _, _, _, rest @ ..] = &*self.0 else { return None };
+        let (parts, []) = rest.as_chunks() else { return None };
+        Some(parts)
+    }
+
+    /// The digest of the host name.
+    pub(crate) fn host(&self) -> [u8; 4] {
+        let of_parts = || self.0.get(1..5)?.try_into().ok();
+        self.joint_digest().map(CallerDigest::of_host).or_else(of_parts).unwrap_or_default()
+    }
+}
+
+impl From<CallerDigest> for Owner {
+    fn from(digest: CallerDigest) -> Self {
+        Self(digest.0.into())
+    }
+}
+
+/// One digest of all credentials and the host name of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallerDigest(pub [u8; 16]);
 

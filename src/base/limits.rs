@@ -1,6 +1,7 @@
 //! All limits of the store, with unit and reason. They are constants; the bounds of configurable values are here too.
 
 mod background;
+mod callers;
 mod console;
 mod drill;
 mod inventory;
@@ -19,6 +20,7 @@ mod work;
 use std::ops::RangeInclusive;
 
 pub use self::background::*;
+pub(crate) use self::callers::*;
 pub(crate) use self::console::*;
 pub(crate) use self::drill::*;
 pub(crate) use self::inventory::*;
@@ -44,8 +46,8 @@ pub(crate) const MAX_FINGERPRINT_BYTES: usize = 64;
 pub(crate) const MAX_NONCE_BYTES: usize = 64;
 /// Bytes of `client_version`, which becomes a metrics label.
 pub(crate) const MAX_CLIENT_VERSION_BYTES: usize = 64;
-/// Bytes of a token's text: base64 of claims with the longest names.
-pub(crate) const MAX_TOKEN_BYTES: usize = 1_024;
+/// Bytes of a token's text: base64 of claims with the longest names and the largest owner.
+pub(crate) const MAX_TOKEN_BYTES: usize = 2_048;
 
 /// Bytes of an envelope's body, by default.
 pub(crate) const DEFAULT_ENVELOPE_BODY_BYTES: usize = 256 * 1024;

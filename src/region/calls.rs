@@ -8,13 +8,15 @@ use holdfast_client::http::{Quota, is_outcome_mark};
 
 use crate::base::clock::Monotonic;
 use crate::base::ids::{
-    CallerDigest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey,
+    EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey,
 };
 use crate::base::time::LogTime;
+use crate::rules::caller::{Caller, Judgement};
 use crate::rules::reservation::record::{Checkpoint, HistoryEvent, Record, RecordState};
 use crate::rules::reservation::reply::{CompletionResult, Limit};
 use crate::rules::reservation::story::RequestDetails;
 use crate::storage::codec::pb;
+use crate::storage::codec::token::Claims;
 
 /// A response envelope: the first response, which every retry gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +80,7 @@ pub struct ReserveCall {
     /// Fingerprint of the request.
     pub fingerprint: Fingerprint,
     /// Who has sent the request, if middleware says so.
-    pub caller: Option<CallerDigest>,
+    pub caller: Option<Caller>,
     /// The key belongs to no caller.
     pub is_shared: bool,
     /// The program says that its work is safe to repeat.
@@ -106,9 +108,43 @@ pub struct ReserveCall {
 }
 
 impl ReserveCall {
-    /// The caller that the key belongs to if this call gets it.
-    pub(crate) fn owner(&self) -> Option<CallerDigest> {
-        self.caller.filter(|_| !self.is_shared)
+    /// The request of a grant once more, under this key. It stands for no effect, so its key is never held by default.
+    pub(crate) fn of_grant(key: RecordKey, claims: &Claims) -> Self {
+        Self {
+            key,
+            endpoint: claims.endpoint.clone(),
+            path: None,
+            correlation_id: String::new(),
+            fingerprint: Fingerprint { owner: None, ..claims.fingerprint.clone() },
+            caller: claims.fingerprint.owner.clone().map(Caller::Known),
+            is_shared: false,
+            is_repeatable: true,
+            worker: String::new(),
+            // The same in a resend of the call that makes it, which then gets the same grant.
+            nonce: claims.nonce.clone(),
+            lease_ms: None,
+            wait: Duration::ZERO,
+            received: crate::base::clock::monotonic(),
+            seen_position: None,
+            client_version: String::new(),
+            is_region_unreachable: false,
+            only_compares: false,
+        }
+    }
+
+    /// How the caller compares with the owner of a key. `None` if one of them is nobody.
+    pub(crate) fn judge_caller(&self, record: &Record) -> Option<Judgement> {
+        let owner = record.deciding_attempt()?.fingerprint.owner.as_ref()?;
+        self.caller.as_ref().filter(|_| !self.is_shared).map(|caller| caller.judge(self.key.key.as_str(), owner))
+    }
+
+    /// The fingerprint with its owner, for a command. The caller of the key gets the owner that the key has.
+    pub(crate) fn owned_fingerprint(&self, record: Option<&Record>) -> Fingerprint {
+        let owner = match record.filter(|record| self.judge_caller(record) == Some(Judgement::Same)) {
+            Some(record) => record.deciding_attempt().and_then(|attempt| attempt.fingerprint.owner.clone()),
+            None => self.caller.as_ref().filter(|_| !self.is_shared).map(Caller::owner),
+        };
+        Fingerprint { owner, ..self.fingerprint.clone() }
     }
 }
 
@@ -123,6 +159,8 @@ pub(crate) struct CompleteCall {
     pub envelope: Envelope,
     /// Extends the policy's retention, in milliseconds.
     pub retention_ms: Option<u64>,
+    /// The claims of the token, if this node has verified it already.
+    pub claims: Option<Claims>,
 }
 
 /// Reports the delivery of a webhook that has not completed its key.
@@ -246,7 +284,12 @@ pub(crate) enum ReserveOutcome {
     /// The key was used for another request.
     Mismatch,
     /// The key belongs to another caller.
-    OtherCaller,
+    OtherCaller {
+        /// What has differed, and how to mend that.
+        advice: String,
+    },
+    /// The client has to send the call again, with one digest of these fields.
+    NeedsDigest(Vec<String>),
     /// Another attempt is in flight.
     InProgress {
         /// When to retry.
@@ -412,6 +455,8 @@ pub(crate) struct KeyDetails {
     pub delivery: Option<pb::Delivery>,
     /// The sender of that delivery has got a 2xx.
     pub is_acknowledged: bool,
+    /// The advice on the last request that this node has refused as another caller's.
+    pub other_caller: Option<String>,
 }
 
 impl KeyDetails {
@@ -433,7 +478,8 @@ impl KeyDetails {
             is_dated: record.dated_at().is_some(),
             began_at: record.began_at(),
             cause: record.cause().map(str::to_owned),
-            revision: record.revision(),
+            revision: record.revision_beside(envelope.as_ref().map(|envelope| envelope.status)),
+            other_caller: None,
             delivery: None,
             is_acknowledged: record.delivery.as_ref().is_some_and(|delivery| delivery.is_acknowledged),
             request: record.story.map(|story| story.request).unwrap_or_default(),

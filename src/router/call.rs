@@ -15,7 +15,7 @@ use super::proto_convert::{
     keep_response, lookup_response, release_response, reserve_response, resolve_response,
 };
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::{Nonce, PartitionId, RecordKey};
+use crate::base::ids::{Nonce, Owner, PartitionId, RecordKey};
 use crate::base::peer_proto::v1::{ForwardAnswer, ForwardCall};
 use crate::region::Region;
 use crate::region::calls::{
@@ -23,6 +23,7 @@ use crate::region::calls::{
     ReserveCall, ResolveCall,
 };
 use crate::region::failure::Failure;
+use crate::rules::caller::{Caller, Field, Sender};
 
 /// Approximate size of a message without its payload, in bytes.
 const FRAME_BYTES: usize = 1024;
@@ -131,6 +132,24 @@ fn add_wait(grant: &mut v1::Granted, waited: Duration) {
     grant.finish_within_ms = grant.finish_within_ms.saturating_add(waited_ms);
 }
 
+fn known_owner(call: &ReserveCall) -> Option<&Owner> {
+    if let Caller::Known(owner) = call.caller.as_ref()? { Some(owner) } else { None }
+}
+
+fn sender_of(call: &ReserveCall) -> Option<&Sender> {
+    if let Caller::Sender(sender) = call.caller.as_ref()? { Some(sender) } else { None }
+}
+
+fn sender(sender: &Sender) -> v1::Sender {
+    let field = |Field { name, digest }: &Field| v1::SenderField { name: name.clone(), digest: Bytes::from_owner(*digest) };
+    v1::Sender {
+        host: Bytes::copy_from_slice(&sender.host),
+        fields: sender.fields.iter().map(field).collect(),
+        caller: sender.named.map(Bytes::from_owner).unwrap_or_default(),
+        joint_digest: sender.joint_digest.map(Bytes::from_owner).unwrap_or_default(),
+    }
+}
+
 fn reserve_request(call: &ReserveCall) -> v1::ReserveRequest {
     let (tenant, key) = tenant_and_key(&call.key);
     let waited = clock::monotonic().since(call.received);
@@ -146,7 +165,8 @@ fn reserve_request(call: &ReserveCall) -> v1::ReserveRequest {
         lease_ms: call.lease_ms,
         wait_ms: Some(wait_ms),
         seen: call.seen_position,
-        caller: call.caller.map(|caller| Bytes::copy_from_slice(&caller.0)).unwrap_or_default(),
+        caller: known_owner(call).and_then(Owner::joint_digest).map(|digest| Bytes::from_owner(digest.0)).unwrap_or_default(),
+        sender: sender_of(call).map(|known| Box::new(sender(known))),
         shared: call.is_shared,
         repeatable: call.is_repeatable,
         correlation_id: call.correlation_id.clone(),
@@ -174,6 +194,8 @@ impl Call for ReserveCall {
             unreached: self.is_region_unreachable,
             only_compares: self.only_compares,
             path: self.path.as_ref().map(|path| path.as_str().to_owned()).unwrap_or_default(),
+            ignored_fields: sender_of(self).map(|sender| sender.ignored.clone()).unwrap_or_default(),
+            owner: known_owner(self).map(|owner| Bytes::copy_from_slice(owner.as_bytes())).unwrap_or_default(),
             ..message(Message::Reserve(reserve_request(self)))
         }
     }

@@ -32,7 +32,9 @@ impl KeyResponse for v1::ReserveResponse {
                 replay.fencing.as_ref()?;
                 Outcome::Replay
             }
-            Reserved::Mismatch(_) | Reserved::OtherCaller(_) => Outcome::Mismatch,
+            Reserved::Mismatch(_) => Outcome::Mismatch,
+            Reserved::OtherCaller(other) if other.digest_fields.is_empty() => Outcome::OtherCaller,
+            Reserved::OtherCaller(_) => Outcome::NeedsDigest,
             Reserved::InProgress(_) => Outcome::InProgress,
             Reserved::OutcomeUnknown(_) => Outcome::Unknown,
             Reserved::InDoubt(_) => Outcome::InDoubt,
@@ -168,6 +170,8 @@ pub(super) fn epoch_mut(answer: &mut Answer) -> Option<&mut v1::Epoch> {
         Answer::Checkpoint(response) => &mut response.epoch,
         Answer::Lookup(response) => &mut response.epoch,
         Answer::Peek(response) => &mut response.epoch,
+        Answer::End(response) => &mut response.epoch,
+        Answer::Withdraw(response) => &mut response.epoch,
         Answer::Keep(response) => &mut response.epoch,
         Answer::Claim(response) => &mut response.epoch,
         Answer::Resolve(response) => &mut response.epoch,

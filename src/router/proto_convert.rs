@@ -27,7 +27,8 @@ pub(super) fn reserve_response(located: Located<ReserveOutcome>) -> v1::ReserveR
         ReserveOutcome::Granted(grant) => Outcome::Granted(granted(*grant)),
         ReserveOutcome::Replay(stored) => Outcome::Replay(replay(*stored)),
         ReserveOutcome::Mismatch => Outcome::Mismatch(v1::Mismatch {}),
-        ReserveOutcome::OtherCaller => Outcome::OtherCaller(v1::OtherCaller {}),
+        ReserveOutcome::OtherCaller { advice } => Outcome::OtherCaller(v1::OtherCaller { advice, digest_fields: Vec::new() }),
+        ReserveOutcome::NeedsDigest(digest_fields) => Outcome::OtherCaller(v1::OtherCaller { advice: String::new(), digest_fields }),
         ReserveOutcome::InProgress { retry_after } => {
             Outcome::InProgress(v1::InProgress { retry_after_ms: millis(retry_after) })
         }
@@ -193,6 +194,7 @@ fn record(found: KeyDetails) -> v1::Record {
         revision: found.revision,
         delivery: found.delivery.map(delivery).map(Box::new),
         acknowledged: found.is_acknowledged,
+        other_caller: found.other_caller.unwrap_or_default(),
         dated: found.is_dated,
         state: key_state(found.state),
         endpoint: found.endpoint.as_str().to_owned(),

@@ -11,7 +11,7 @@ pub(crate) const FOLDERS: &[(&str, &[&[&str]])] = &[
     ("consensus", &[&["global_groups"], &["raft"], &["state_machine"], &["peers"]]),
     ("reports", &[&["reconciliation", "health"], &["capacity", "governance"]]),
     ("storage", &[&["store", "backup", "encryption"], &["codec"]]),
-    ("rules", &[&["multi_region"], &["cluster_config"], &["policy", "traffic"], &["reservation"]]),
+    ("rules", &[&["multi_region"], &["cluster_config"], &["policy", "traffic"], &["caller", "ending", "reservation"]]),
     (
         BASE,
         &[

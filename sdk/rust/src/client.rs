@@ -42,6 +42,8 @@ mod cluster_view;
 mod conflicts;
 mod connect_errors;
 mod contract;
+#[cfg(feature = "tower")]
+mod ending;
 mod error;
 mod gate;
 mod grant;
@@ -58,6 +60,7 @@ mod recent_completions;
 mod recovery;
 pub(crate) mod retry;
 mod routing;
+mod sender;
 mod session;
 mod silence;
 mod tenant_move;
@@ -271,7 +274,7 @@ impl Client {
 
     /// Reserves a key in this client's own cluster.
     async fn reserve_here(&self, reserve: Reserve, nonce_prefix: &[u8]) -> Result<ReserveResponse, Error> {
-        let Reserve { mut request, wait, fails_closed, is_new_request, fails_open } = reserve;
+        let Reserve { mut request, wait, fails_closed, is_new_request, fails_open, headers } = reserve;
         request.nonce = [nonce_prefix, &self.nonce()].concat().into();
         if request.client_version.is_empty() {
             request.client_version.clone_from(&self.0.settings.client_version);
@@ -283,9 +286,12 @@ impl Client {
         }
         let (tenant, key) = (request.tenant.clone(), request.key.clone());
         let partition = self.partition(&tenant, &key);
-        let call = Call::Reserve(request);
+        let mut call = Call::Reserve(request);
         let sending = CallOptions { partition, wait, is_new_request, fails_open };
-        let result = self.call_borrowed(&call, sending).await;
+        let mut result = self.call_borrowed(&call, sending).await;
+        if headers.is_some_and(|headers| sender::add_digest_if_asked(&mut call, &result, &headers)) {
+            result = Box::pin(self.call_borrowed(&call, sending)).await;
+        }
         if let Call::Reserve(request) = &call
             && fails_closed
             && withdrawals::may_leave_grant(&result)
@@ -312,11 +318,12 @@ impl Client {
                 } else {
                     None
                 };
-                Outcome::Granted(self.grant(GrantId { tenant, key, token, partition, lost }, granted, sent)?)
+                let sender = if let Call::Reserve(request) = call { request.sender } else { None };
+                Outcome::Granted(self.grant(GrantId { tenant, key, token, partition, lost }, granted, sent)?.of_sender(sender))
             }
             Wire::Replay(replay) => Outcome::Replay(Replay::from_message(replay).ok_or_else(unknown)?),
             Wire::Mismatch(_) => Outcome::Mismatch,
-            Wire::OtherCaller(_) => return Err(Error::other_caller()),
+            Wire::OtherCaller(other) => return Err(Error::other_caller(&other.advice)),
             Wire::InProgress(progress) => Outcome::InProgress { retry_after: from_millis(progress.retry_after_ms) },
             Wire::OutcomeUnknown(unknown) => Outcome::OutcomeUnknown {
                 attempt: unknown.attempt,
@@ -467,11 +474,9 @@ impl Client {
         receiver.await.unwrap_or_else(|_| Err(lost()))
     }
 
-    async fn release(&self, names: GrantId, refusal: Option<([u8; 16], Envelope)>) -> Result<UpdateOutcome, Error> {
+    async fn release(&self, names: GrantId) -> Result<UpdateOutcome, Error> {
         let GrantId { tenant, key, token, partition, lost } = names;
-        let (caller, refusal) = refusal.map(|(caller, envelope)| (caller, envelope.into_message())).unzip();
-        let caller = caller.map(|digest| digest.to_vec().into()).unwrap_or_default();
-        let call = Call::Release(v1::ReleaseRequest { tenant, key, token, refusal, caller });
+        let call = Call::Release(v1::ReleaseRequest { tenant, key, token, ..Default::default() });
         let answered = self.call(call, CallOptions::on(partition)).await?;
         let Answer::Release(v1::ReleaseResponse { outcome: Some(outcome), .. }) = answered.response else {
             return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
@@ -493,7 +498,7 @@ impl Client {
         let client = self.clone();
         // If the task limit is reached or the call fails, the grant lapses.
         self.spawn_background(async move {
-            let _lapses = client.release(names, None).await;
+            let _lapses = client.release(names).await;
         });
     }
 

@@ -12,15 +12,9 @@
 //! Pure: no clock, randomness or I/O. Calling the store and running the request is the layer's part.
 
 mod admission;
-#[cfg_attr(not(feature = "tower"), expect(dead_code, reason = "only the layer identifies callers"))]
-mod caller;
 mod date;
 mod disposition;
-#[cfg(feature = "tower")]
-mod ending;
 mod form;
-#[cfg(feature = "tower")]
-mod grpc_web;
 mod key_header;
 mod key_source;
 mod profile;
@@ -28,6 +22,8 @@ mod refusal;
 mod request_digest;
 mod response_headers;
 mod rules;
+#[cfg_attr(not(feature = "tower"), expect(dead_code, reason = "only the layer reports senders"))]
+pub(crate) mod sender;
 mod storable;
 mod stored_response;
 mod webhook;
@@ -39,17 +35,8 @@ use ::http::{HeaderMap, HeaderName};
 
 pub use self::admission::{Admission, RequestHead, admit, admit_with_body};
 #[cfg(feature = "tower")]
-pub(crate) use self::caller::Caller;
-pub use self::caller::is_secret_header;
-#[cfg(feature = "tower")]
 pub(crate) use self::date::imf_fixdate;
 pub use self::disposition::{Disposition, Grace, Interruption, TriedBefore};
-#[cfg(feature = "tower")]
-pub use self::ending::RetryGets;
-#[cfg(feature = "tower")]
-pub(crate) use self::ending::{Ending, Reply};
-#[cfg(feature = "tower")]
-pub(crate) use self::grpc_web::status_fields as web_status_fields;
 pub use self::key_header::{KeyHeader, KeyHeaderError, read_key};
 pub use self::key_source::{KeySource, KeySourceError};
 pub use self::profile::{InFlight, Profile};
@@ -61,11 +48,12 @@ pub use self::request_digest::{
 };
 pub use self::response_headers::{FENCING_TOKEN, ResponseHeaders, Status};
 pub use self::rules::{FailMode, MAX_BODY_BYTES, OnFailure, OnLapse, Rules, RulesError, Severity, Stage};
-pub use self::storable::{ALL_HEADERS, NEVER_STORED, UNSTORED_STATUSES, is_credential, is_never_stored};
+pub use self::sender::{CALLER_CLAIMS, is_secret_header};
+pub use self::storable::{ALL_HEADERS, NEVER_STORED, is_credential, is_never_stored};
 #[cfg(feature = "tower")]
-pub(crate) use self::stored_response::{REQUEST_SHA256, is_unknown_outcome, mark_unknown_outcome};
+pub(crate) use self::stored_response::is_unknown_outcome;
 pub use self::stored_response::{
-    Response, Stored, Unavailable, decode_envelope, encode_outcome, encode_response, is_outcome_mark,
+    OUTCOME_MARK, REQUEST_SHA256, Response, Stored, TRAILER_PREFIX, Unavailable, decode_envelope, encode_outcome, encode_response, is_outcome_mark,
 };
 pub use self::webhook::WebhookSender;
 

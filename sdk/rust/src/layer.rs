@@ -30,9 +30,9 @@ mod buffering;
 mod builder;
 mod comparison;
 mod completion;
-mod completion_retry;
 mod contracts;
 mod cookies;
+mod ending;
 mod events;
 mod execution;
 mod hold_check;
@@ -40,7 +40,6 @@ mod in_flight;
 mod late_response;
 mod memory_budget;
 mod protected_request;
-mod redirect;
 mod service;
 mod shadow;
 mod tasks;
@@ -99,6 +98,7 @@ struct Shared {
     client: Client,
     tenant: FromHead<Option<String>>,
     scope: Option<FromHead<Option<String>>>,
+    caller: Option<FromHead<Option<String>>>,
     endpoint: FromHead<String>,
     /// Whether the application names its endpoints, which a signed webhook requires.
     has_named_endpoints: bool,

@@ -15,6 +15,7 @@
 //! ```
 
 mod advice;
+mod identity;
 mod unanswered;
 
 use std::collections::HashMap;

@@ -116,8 +116,10 @@ impl<'a> KeyUse<'a> {
             | ReserveOutcome::Replay(_)
             | ReserveOutcome::InProgress { .. }
             | ReserveOutcome::OutcomeUnknown { .. } => Some(Self::Retry),
-            ReserveOutcome::Mismatch | ReserveOutcome::OtherCaller => Some(Self::Mismatch),
-            ReserveOutcome::InDoubt { .. }
+            ReserveOutcome::Mismatch => Some(Self::Mismatch),
+            ReserveOutcome::OtherCaller { .. }
+            | ReserveOutcome::NeedsDigest(_)
+            | ReserveOutcome::InDoubt { .. }
             | ReserveOutcome::Superseded { .. }
             | ReserveOutcome::Expired
             | ReserveOutcome::Limited { .. } => None,

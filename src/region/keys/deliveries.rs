@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::clock::Monotonic;
-use crate::base::ids::Fingerprint;
 use crate::region::calls::{GrantCall, KeepCall, Located, ReleaseCall, ReserveCall, ReserveOutcome};
 use crate::region::failure::Failure;
 use crate::region::keys::KeyService;
@@ -67,7 +66,7 @@ impl KeyService {
     ) -> Result<Keeping, Failure> {
         let (key, group) = (&reserve.key, &served.partition.group);
         let keep = Keep {
-            fingerprint: Fingerprint { owner: reserve.owner(), ..reserve.fingerprint.clone() },
+            fingerprint: reserve.owned_fingerprint(record),
             delivery: served
                 .partition
                 .with_vault(|vault| vault.store_delivery(key, delivery, group.state().log_time))?,

@@ -22,6 +22,7 @@ use crate::region::keys::replays::check_reportable;
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::token_signer::VerifyError;
 use crate::rules::cluster_config::losses::SEAL_NONCE;
+use crate::rules::ending::AfterFailure;
 use crate::rules::multi_region::attempt::{GrantName, GrantScope};
 use crate::rules::multi_region::placement::Placement;
 use crate::rules::multi_region::poll::VoteFailure;
@@ -65,16 +66,20 @@ impl KeyService {
     async fn lead_token_call(
         &self,
         key: &RecordKey,
-        token: &str,
+        (token, verified): (&str, Option<&Claims>),
         until: Monotonic,
     ) -> Result<(LeaderCall<'_>, Claims), Failure> {
+        let verify = async || match verified {
+            Some(claims) => Ok(claims.clone()),
+            None => self.verify_token(key, token, until).await,
+        };
         let (partition, fixed) = (self.partitions.of(key)?, self.config.home_of(key, until).await?);
         let is_local = codec::token::is_local(token);
         if !is_local && (partition.global_view.is_none() || key.time_ms().is_some()) {
             let served = partition.lead_call(&Placement::fixed(fixed, key, Homing::Implied), false, until).await?;
-            return Ok((served, self.verify_token(key, token, until).await?));
+            return Ok((served, verify().await?));
         }
-        let claims = self.verify_token(key, token, until).await?;
+        let claims = verify().await?;
         if is_local && claims.region != self.region {
             return Err(Failure::OtherRegion { region: claims.region });
         }
@@ -163,7 +168,7 @@ impl KeyService {
         call: &CompleteCall,
         until: Monotonic,
     ) -> Result<Located<CompleteOutcome>, Failure> {
-        let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
+        let (mut served, claims) = self.lead_token_call(&call.key, (&call.token, call.claims.as_ref()), until).await?;
         let envelope = self.filter_completion(call, &claims)?;
         let (bytes, digest) = served.partition.with_vault(|vault| vault.store_envelope(&call.key, &envelope))?;
         let Claims { fencing, region, fingerprint, endpoint, policy_revision, nonce, .. } = claims;
@@ -212,7 +217,7 @@ impl KeyService {
         until: Monotonic,
         kind: impl FnOnce(FencingToken) -> CommandKind,
     ) -> Result<Located<GrantOutcome>, Failure> {
-        let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
+        let (mut served, claims) = self.lead_token_call(&call.key, (&call.token, None), until).await?;
         let mut kind = kind(claims.fencing);
         let consistency = self.policy_consistency(&call.key.tenant, &claims.endpoint);
         served.resolve_consistency(&call.key.tenant, &claims.endpoint, consistency)?;
@@ -326,7 +331,7 @@ impl KeyService {
             KeyReply::Claimed(grant) => {
                 let times = CallTimes { received: call.received, led_at, until };
                 let left = served.revalidate(&call.key, &known.tokens, &grant, times).await?;
-                let granted = self.issue_grant(&call.key, *grant, call.nonce.as_ref(), left, &served)?;
+                let granted = self.issue_grant(&call.key, *grant, (call.nonce.as_ref(), AfterFailure::Held), left, &served)?;
                 ClaimOutcome::Claimed(Box::new(granted))
             }
             KeyReply::NotClaimable(state) => {
@@ -349,7 +354,8 @@ impl KeyService {
         until: Monotonic,
     ) -> Result<Located<Option<KeyDetails>>, Failure> {
         let mut served = self.lead_key_call(&call.0, until).await?;
-        let outcome = served.lookup(&call.0).await?;
+        let found = served.lookup(&call.0).await?;
+        let outcome = found.map(|found| KeyDetails { other_caller: self.other_callers.of_key(&call.0), ..found });
         let is_free = outcome.as_ref().is_none_or(|found| found.state.is_free());
         if is_free && !served.confirm_sole_acting(until).await {
             return Err(region_unreachable(

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::base::ids::{Epoch, HomeId, TenantId};
 use crate::base::limits;
 use crate::base::telemetry::LogThrottle;
-use crate::region::calls::{Located, ReserveCall, ReserveOutcome};
+use crate::region::calls::{KeyLocation, Located, ReserveCall, ReserveOutcome};
 use crate::region::partition::Partition;
 use crate::rules::cluster_config::losses::RECONCILE_CLIENT;
 use crate::rules::cluster_config::positions::{PositionOrigin, Seen};
@@ -108,10 +108,15 @@ impl ReserveCall {
 impl Partition {
     /// The outcome of a Reserve in a restored cluster that is not open yet. Unlike an error, it opens no gate.
     pub(super) fn refuse_while_closed(&self, home: HomeId) -> Located<ReserveOutcome> {
+        let retry_after = Duration::from_millis(limits::LOSS_RETRY_MS);
+        Located { outcome: ReserveOutcome::InDoubt { retry_after }, location: self.known_location(home) }
+    }
+
+    /// The place of a home's keys, with the last epoch that this node knows.
+    pub(super) fn known_location(&self, home: HomeId) -> KeyLocation {
         let shared = self.global_view.as_ref().and_then(|view| view.epoch(&home));
         let epoch = shared.or(self.group.regional_home(&home).open).unwrap_or(Epoch::FIRST);
-        let retry_after = Duration::from_millis(limits::LOSS_RETRY_MS);
-        Located { outcome: ReserveOutcome::InDoubt { retry_after }, location: self.location(home, epoch) }
+        self.location(home, epoch)
     }
 
     /// Compares this node's log with what a caller has seen.

@@ -18,7 +18,8 @@ mod granted_keys;
 pub(super) mod leader_call;
 mod local_grants;
 mod losses;
-pub(super) mod placement;
+pub(super) pub(crate) mod other_callers;
+mod placement;
 mod presumed_grants;
 mod registration;
 pub(super) mod replays;
@@ -35,6 +36,7 @@ pub(super) mod voter;
 use std::sync::Arc;
 
 use self::losses::ClientsAhead;
+use self::other_callers::OtherCallers;
 use self::token_signer::TokenSigner;
 use crate::base::ids::RegionName;
 use crate::consensus::peers::Peers;
@@ -56,6 +58,7 @@ pub struct KeyService {
     pub(super) admission: Admission,
     pub(super) tokens: TokenSigner,
     anomaly_detector: AnomalyDetector,
+    pub(crate) other_callers: OtherCallers,
     pub(crate) clients_ahead: ClientsAhead,
 }
 
@@ -76,6 +79,7 @@ impl KeyService {
             peers,
             tokens: TokenSigner::default(),
             anomaly_detector: AnomalyDetector::default(),
+            other_callers: OtherCallers::default(),
             clients_ahead: ClientsAhead::default(),
         }
     }

@@ -1,12 +1,13 @@
 //! Replays of completed keys, from the regional record or from the merged record of all regions.
 
-use crate::base::ids::{Digest, Epoch, Fingerprint, RecordKey};
+use crate::base::ids::{Digest, Epoch, RecordKey};
 use crate::base::limits;
 use crate::base::telemetry::metrics::Overload;
 use crate::region::calls::{Envelope, KeyDetails, Replay, ReserveCall, ReserveOutcome};
 use crate::region::failure::{Failure, overloaded};
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
 use crate::region::keys::losses::Comparison;
+use crate::region::keys::other_callers;
 use crate::region::partition::Partition;
 use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
 use crate::rules::multi_region::attempt::GrantName;
@@ -93,7 +94,8 @@ impl Partition {
             Some(KeyReply::Replay(answer)) => self.load_replay(&call.key, &answer),
             Some(KeyReply::OtherMethod(_)) if is_sealed(record, call) => self.replay_seal(&call.key, record),
             Some(KeyReply::Mismatch) => Ok(Some(ReserveOutcome::Mismatch)),
-            Some(KeyReply::OtherCaller) => Ok(Some(ReserveOutcome::OtherCaller)),
+            // The leader remembers what has differed, because a lookup asks it.
+            Some(KeyReply::OtherCaller) => Ok(other_callers::outcome(call, record).ok()),
             Some(KeyReply::OtherMethod(method)) => Err(Failure::OtherMethod(method)),
             Some(_) | None => Ok(None),
         }
@@ -206,7 +208,7 @@ pub(crate) fn reserve_command(
     doubt: Doubt,
 ) -> KeyCommand {
     let reserve = Reserve {
-        fingerprint: Fingerprint { owner: call.owner(), ..call.fingerprint.clone() },
+        fingerprint: call.owned_fingerprint(record),
         endpoint: call.endpoint.clone(),
         terms,
         nonce: call.nonce.clone(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod, HomeId};
+use crate::base::ids::{EndpointName, FingerprintMethod, HomeId, RecordKey};
 use crate::base::limits;
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::region::admission::client_anomalies::KeyUse;
@@ -16,7 +16,7 @@ use crate::region::admission::fair_share::FairPermit;
 use crate::region::admission::overload::GrantPermit;
 use crate::region::admission::quotas::{self, AdmissionDecision, PendingKeyGuard};
 use crate::region::admission::rate_limit;
-use crate::region::calls::{Located, ReserveCall, ReserveOutcome};
+use crate::region::calls::{KeyLocation, Located, ReserveCall, ReserveOutcome};
 use crate::region::failure::{Cause, Certainty, Failure, RETRY, overloaded};
 use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{KeyView, LeaderCall};
@@ -27,6 +27,7 @@ use crate::region::keys::reserve_checks::{ReserveTerms, check_key_time};
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::routing::{Routed, Serving};
 use crate::region::partition::Partition;
+use crate::rules::caller::Judgement;
 use crate::rules::cluster_config::losses::Losses;
 use crate::rules::cluster_config::positions::PositionOrigin;
 use crate::rules::multi_region::attempt::GrantName;
@@ -141,6 +142,11 @@ impl KeyService {
         Ok(located)
     }
 
+    /// Where a key is, for an outcome that does not depend on its record.
+    pub(crate) async fn locate(&self, key: &RecordKey, until: Monotonic) -> Result<KeyLocation, Failure> {
+        Ok(self.partitions.of(key)?.known_location(self.config.home_of(key, until).await?))
+    }
+
     /// Counts the outcome of a call, and passes it to the detection of clients that misuse keys.
     fn record_outcome(&self, call: &ReserveCall, outcome: &ReserveOutcome) {
         let tenant = &call.key.tenant;
@@ -233,6 +239,10 @@ impl<'a> ReserveRun<'a> {
             return Ok(Continue(Finding::Outdated));
         };
         let record = answer_record.or(own);
+        // Also for a free key: a refusal may be kept under that digest.
+        if let Some(Judgement::NeedsDigest(fields)) = record.as_ref().and_then(|record| call.judge_caller(record)) {
+            return Ok(Break(ReserveOutcome::NeedsDigest(fields)));
+        }
         if served.has_expired(call, record.as_ref(), earlier_epochs, &tokens)? {
             return Ok(Break(ReserveOutcome::Expired));
         }
@@ -259,7 +269,6 @@ impl<'a> ReserveRun<'a> {
                 worker: RETRY_AS_WORKER.into(),
             };
         } else if let CommandKind::Reserve(reserve) = &mut command.kind {
-            reserve.fingerprint.owner = self.call.owner();
             reserve.worker = self.service.worker_of(call);
             reserve.request = preview.is_none().then(|| self.stored_request()).transpose()?;
         }
@@ -267,7 +276,11 @@ impl<'a> ReserveRun<'a> {
         let is_bound = record.as_ref().is_some_and(Record::is_bound);
         // A completed key stays completed. Any other state may have changed under a newer leader that this node has not
         // seen yet.
-        let is_final = is_recent && record.is_some_and(|record| record.answer.is_some());
+        let is_final = is_recent && record.as_ref().is_some_and(|record| record.answer.is_some());
+        let is_refused = preview == Some(KeyReply::OtherCaller) && (is_final || self.confirmed.is_some());
+        if let Some(record) = record.filter(|_| is_refused) {
+            return Ok(Break(self.service.other_callers.refuse(call, &record, clock::monotonic())));
+        }
         match preview {
             Some(reply) if is_final || self.confirmed.is_some() => {
                 let led_at = self.confirmed.unwrap_or_else(clock::monotonic);
@@ -320,7 +333,7 @@ impl<'a> ReserveRun<'a> {
     async fn ask(&mut self, served: &mut LeaderCall<'_>) -> Result<Found, Failure> {
         self.confirmed = None;
         let intent = Some(Intent {
-            fingerprint: Fingerprint { owner: self.call.owner(), ..self.call.fingerprint.clone() },
+            fingerprint: self.call.owned_fingerprint(None),
             endpoint: self.call.endpoint.clone(),
             terms: self.terms.policy.terms,
             at: self.partition.date(),

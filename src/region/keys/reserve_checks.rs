@@ -4,7 +4,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use holdfast_client::keys::KeyKind;
+use holdfast_client::keys::{KeyKind, OBSERVED_PREFIX};
 
 use crate::base::clock;
 use crate::base::ids::{Nonce, RecordKey, TenantId};
@@ -21,6 +21,7 @@ use crate::region::keys::replays::{GrantPolicy, is_sealed};
 use crate::region::keys::revalidation::{CallTimes, GrantValidity};
 use crate::region::keys::token_signer::GrantLocation;
 use crate::rules::cluster_config::tenant_move;
+use crate::rules::ending::AfterFailure;
 use crate::rules::multi_region::attempt::{GrantName, GrantScope};
 use crate::rules::multi_region::route::LocalReason;
 use crate::rules::multi_region::state::EarlierEpochs;
@@ -37,6 +38,7 @@ pub(super) struct ReserveTerms {
     pub(super) policy: GrantPolicy,
     limits: KeyLimits,
     severity: Severity,
+    after_failure: AfterFailure,
     /// A held key with the checkpoint of a saga is granted to its retry.
     pub(super) resumes_sagas: bool,
     /// The policy keeps all but the status of a response out of the store, so the path of the request stays out too.
@@ -53,7 +55,9 @@ impl KeyService {
             let tenant = config.tenants.get(&call.key.tenant).map(|tenant| tenant.limits).unwrap_or_default();
             let limits = KeyLimits { tenant, endpoint: named.contract.limits.clone() };
             let severity = named.contract.severity;
-            let is_repeated = call.is_repeatable && named.holds_by_default;
+            let after_failure = AfterFailure::of(named.terms.on_lapse, named.holds_by_default, call.is_repeatable);
+            // An observed key stands for no effect. If it were held, it would wait for an operator.
+            let is_repeated = (call.is_repeatable || is_observed(&call.key)) && named.holds_by_default;
             let on_lapse = if is_repeated { OnLapse::Regrant } else { named.terms.on_lapse };
             let policy = GrantPolicy {
                 terms: GrantTerms { lease_ms, on_lapse, ..named.terms },
@@ -64,6 +68,7 @@ impl KeyService {
                 policy,
                 limits,
                 severity,
+                after_failure,
                 resumes_sagas: named.holds_by_default,
                 is_outcome_only: named.contract.response_filter.outcome_only,
                 policy_error: None,
@@ -77,6 +82,7 @@ impl KeyService {
                 policy,
                 limits: KeyLimits::default(),
                 severity,
+                after_failure: AfterFailure::Held,
                 resumes_sagas: false,
                 is_outcome_only: true,
                 policy_error: Some(Box::new(error)),
@@ -177,7 +183,7 @@ impl KeyService {
         &self,
         key: &RecordKey,
         mut grant: Grant,
-        nonce: Option<&Nonce>,
+        (nonce, of_policy): (Option<&Nonce>, AfterFailure),
         left: GrantValidity,
         served: &LeaderCall<'_>,
     ) -> Result<ClientGrant, Failure> {
@@ -186,8 +192,15 @@ impl KeyService {
         grant.possible_duplicate |= !has_data.map_err(Failure::into_indefinite)?;
         let partition = served.partition.id();
         let location = GrantLocation { home: &served.home, region: &self.region, partition };
+        // The key keeps the hold of an earlier grant.
+        let after_failure = match (grant.holds, of_policy) {
+            _ if is_observed(key) => of_policy,
+            (false, _) => AfterFailure::Repeated,
+            (true, AfterFailure::Stored) => AfterFailure::Stored,
+            (true, AfterFailure::Held | AfterFailure::Repeated) => AfterFailure::Held,
+        };
         let token =
-            self.tokens.sign(key, &grant, nonce, &location).ok_or_else(|| unexpected_reply(&"no cluster key"))?;
+            self.tokens.sign(key, &grant, (nonce, after_failure), &location).ok_or_else(|| unexpected_reply(&"no cluster key"))?;
         let in_ms = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
         Ok(ClientGrant {
             token,
@@ -278,7 +291,7 @@ impl LeaderCall<'_> {
             KeyReply::Granted(grant) => {
                 let left = self.revalidate(&call.key, known, &grant, times).await?;
                 self.revalidate_scope(call, &terms.policy, &grant).await?;
-                let granted = service.issue_grant(&call.key, *grant, call.nonce.as_ref(), left, self)?;
+                let granted = service.issue_grant(&call.key, *grant, (call.nonce.as_ref(), terms.after_failure), left, self)?;
                 ReserveOutcome::Granted(Box::new(granted))
             }
             KeyReply::Replay(answer) => {
@@ -299,7 +312,6 @@ impl LeaderCall<'_> {
                 return self.partition.replay_seal(&call.key, &sealed);
             }
             KeyReply::Mismatch => ReserveOutcome::Mismatch,
-            KeyReply::OtherCaller => ReserveOutcome::OtherCaller,
             KeyReply::OtherMethod(method) => return Err(Failure::OtherMethod(method)),
             KeyReply::InProgress => ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) },
             KeyReply::OutcomeUnknown { attempt, mut checkpoint } => {
@@ -312,7 +324,8 @@ impl LeaderCall<'_> {
             KeyReply::Superseded { epoch } => ReserveOutcome::Superseded { epoch },
             KeyReply::Expired => ReserveOutcome::Expired,
             KeyReply::Limited(limit) => ReserveOutcome::Limited { limit, quota: None, retry_after: LONGEST_RETRY },
-            KeyReply::Raced => return Ok(None),
+            // Only the leader can compare callers, and it had not read the grant that came first.
+            KeyReply::Raced | KeyReply::OtherCaller => return Ok(None),
             KeyReply::Void { open } => return Err(Cause::EpochChanged { open }.definite()),
             other @ (KeyReply::Completed { .. }
             | KeyReply::Released
@@ -346,6 +359,10 @@ impl LeaderCall<'_> {
         let left = self.leader.grant_leases.time_left(key, clock::monotonic()).unwrap_or(RETRY);
         left.clamp(Duration::from_millis(50), LONGEST_RETRY)
     }
+}
+
+fn is_observed(key: &RecordKey) -> bool {
+    key.key.as_str().starts_with(OBSERVED_PREFIX)
 }
 
 /// Refuses a tagged key whose time is too far ahead.

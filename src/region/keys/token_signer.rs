@@ -5,7 +5,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use holdfast_client::keys;
 
 use crate::base::ids::{HomeId, Nonce, PartitionId, RecordKey, RegionName};
+use crate::base::limits;
 use crate::region::failure::InvalidInput;
+use crate::rules::ending::AfterFailure;
 use crate::rules::reservation::reply::Grant;
 use crate::storage::codec::token::{self, Claims, ClusterKey, TokenError};
 
@@ -48,7 +50,7 @@ impl TokenSigner {
         &self,
         key: &RecordKey,
         grant: &Grant,
-        nonce: Option<&Nonce>,
+        (nonce, after_failure): (Option<&Nonce>, AfterFailure),
         place: &GrantLocation<'_>,
     ) -> Option<String> {
         let claims = Claims {
@@ -62,6 +64,8 @@ impl TokenSigner {
             endpoint: grant.endpoint.clone(),
             policy_revision: grant.policy_revision,
             nonce: nonce.cloned(),
+            after_failure,
+            is_crowded: grant.possible_duplicate && grant.attempt > limits::MAX_LAPSING_ATTEMPT,
         };
         self.valid_keys().first().map(|current| token::mint(current, &claims))
     }
@@ -120,7 +124,7 @@ mod tests {
         };
         let eu = RegionName::parse("eu").unwrap();
         let place = GrantLocation { home: &eu.home(), region: &eu, partition: PartitionId(0) };
-        tokens.sign(&key("a"), &grant, None, &place).unwrap()
+        tokens.sign(&key("a"), &grant, (None, AfterFailure::Held), &place).unwrap()
     }
 
     #[test]

@@ -28,6 +28,11 @@ impl ClusterVersion {
         self.0 >= 18
     }
 
+    /// Whether every node reads an owner with one digest for each credential, and `caller_ignores` in a policy.
+    pub(crate) const fn has_owner_fields(self) -> bool {
+        self.0 >= 18
+    }
+
     /// Whether every node stores the delivery of a webhook, and the worker of an attempt.
     pub(crate) const fn keeps_work(self) -> bool {
         self.0 >= 18

@@ -6,10 +6,12 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use holdfast_client::fingerprint::{FingerprintError, MAX_MEMBERS, Members, Parameters, Pointer, Selection};
-use holdfast_client::http::{ALL_HEADERS, Rules, is_credential, is_never_stored};
+use holdfast_client::http::{ALL_HEADERS, is_credential, is_never_stored};
 
 use crate::base::limits;
 use crate::base::time::Span;
+use crate::rules::ending::statuses::NamedStatuses;
+use crate::rules::ending::{self, AfterFailure};
 use crate::rules::policy::document::{Document, FingerprintFields, Limits, ResponseFields};
 use crate::rules::policy::exemption::ChecklistRow;
 use crate::rules::policy::response_filter::ResponseFilter;
@@ -52,8 +54,10 @@ pub struct Contract {
     pub client_header: Option<String>,
     /// Which parts of a request the fingerprint covers.
     pub selection: Selection,
-    /// The statuses of responses that are stored.
-    pub statuses: BTreeSet<u16>,
+    /// The headers and cookies that identify no caller, by their names as clients report them.
+    pub caller_ignores: Vec<String>,
+    /// The statuses whose responses are stored or not, unlike by default.
+    pub statuses: NamedStatuses,
     /// The response headers that are stored, in lower case.
     pub headers: BTreeSet<String>,
     /// The largest body that is stored, in bytes.
@@ -108,9 +112,10 @@ impl Contract {
             leave_out,
             leave_out_headers,
         } = &document.response;
-        let mut stored = check.statuses("response.statuses", statuses.as_deref());
-        let skipped = check.statuses("response.skip_statuses", skip_statuses.as_deref());
-        stored.retain(|status| !skipped.contains(status));
+        let listed = check.statuses("response.statuses", statuses.as_deref());
+        let single = statuses.iter().flatten().filter_map(|text| text.parse().ok()).collect();
+        let statuses = NamedStatuses::new(&listed, &single, &check.statuses("response.skip_statuses", skip_statuses.as_deref()));
+        let caller_ignores = check.ignored_fields(document.caller_ignores.as_deref().unwrap_or_default());
         let why = "is never replayed, because it belongs to one connection, time, caller or trace";
         let is_refused = |name: &str| is_never_stored(name) && name != "set-cookie";
         let headers = check.headers("response.headers", headers.as_deref().unwrap_or_default(), is_refused, why);
@@ -134,7 +139,8 @@ impl Contract {
                 retry_window_ms,
                 client_header,
                 selection: selection?,
-                statuses: stored,
+                caller_ignores,
+                statuses,
                 headers,
                 max_body_bytes: (*max_body_bytes)?,
                 response_filter,
@@ -147,23 +153,10 @@ impl Contract {
         }
     }
 
-    /// The stored statuses, unless they are the default ones. Then those of the caller's profile apply.
-    #[must_use]
-    pub(crate) fn own_statuses(&self) -> Option<&BTreeSet<u16>> {
-        let defaults = Document::defaults(self.severity).into_complete().contract.statuses;
-        (self.statuses != defaults).then_some(&self.statuses)
-    }
-
-    /// Adds to rules what decides how a request ends.
-    pub(crate) fn with_endings(&self, mut rules: Rules) -> Rules {
-        rules = rules.with_on_lapse(self.on_lapse);
-        if self.holds_by_default {
-            rules = rules.with_hold_by_default();
-        }
-        match self.own_statuses() {
-            Some(statuses) => rules.with_statuses(statuses.iter().copied()),
-            None => rules,
-        }
+    /// What decides how an attempt ends, for a program that says that its work is safe to repeat, or for another.
+    pub(crate) const fn ending_terms(&self, is_repeatable: bool) -> ending::Terms<'_> {
+        let after_failure = AfterFailure::of(self.on_lapse, self.holds_by_default, is_repeatable);
+        ending::Terms { after_failure, statuses: &self.statuses }
     }
 
     /// The terms of a grant under this revision of the policy.
@@ -243,6 +236,32 @@ impl Check {
             ["authorization", "proxy-authorization", "cookie", "x-api-key", "api-key", "idempotency-key"];
         let why = "would appear in metrics and logs: name a header that has only the client's name and version";
         self.headers("client_header", written, |name| SECRETS.contains(&name), why).pop_first()
+    }
+
+    /// Headers are written in any case, and with `_` for `-`. The names of cookies are exact.
+    fn ignored_fields(&mut self, written: &[String]) -> Vec<String> {
+        const FIELD: &str = "caller_ignores";
+        if written.len() > limits::MAX_IGNORED_FIELDS {
+            self.wrong(FIELD, format!("has {} names: write at most {}", written.len(), limits::MAX_IGNORED_FIELDS));
+        }
+        let mut names = BTreeSet::new();
+        for text in written {
+            let name = match text.split_once(':').filter(|(kind, _)| kind.eq_ignore_ascii_case("cookie")) {
+                Some((_, cookie)) => Some(format!("cookie:{}", cookie.trim())),
+                None => http::HeaderName::try_from(text).ok().map(|name| name.as_str().replace('_', "-")),
+            };
+            let is_valid = |name: &String| {
+                name.len() <= limits::MAX_FIELD_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'*')
+            };
+            match name.filter(is_valid) {
+                Some(name) if ["authorization", "cookie", "cookie:"].contains(&name.as_str()) => {
+                    self.wrong(FIELD, format!("without {name}, strangers would get responses: name the caller, or single cookies"));
+                }
+                Some(name) => drop(names.insert(name)),
+                None => self.wrong(FIELD, format!("{text:?} is not a whole name: write one such as x-shelf or cookie:theme")),
+            }
+        }
+        names.into_iter().collect()
     }
 
     fn selection(&mut self, fields: &FingerprintFields) -> Option<Selection> {

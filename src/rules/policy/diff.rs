@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_client::http::Rules;
 use serde_json::Value;
 
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
+use crate::rules::ending;
 use crate::rules::policy::Severity;
 use crate::rules::policy::contract::Contract;
 use crate::rules::policy::document::CompletePolicy;
@@ -118,10 +118,7 @@ fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
 
 /// Whether a retry gets less after any ending, in a program that says that its work is safe to repeat or in another.
 fn gives_retries_less(before: &Contract, now: &Contract) -> bool {
-    let retries = |contract: &Contract| {
-        let rules = contract.with_endings(Rules::default());
-        [rules.retries(), rules.repeatable().retries()].concat()
-    };
+    let retries = |contract: &Contract| [false, true].map(|repeats| ending::retries(contract.ending_terms(repeats))).concat();
     retries(now).into_iter().zip(retries(before)).any(|(now, before)| now < before)
 }
 
@@ -146,6 +143,7 @@ pub(crate) fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> 
         ("on_lapse", (now.on_lapse, now.insists_on_hold()) < (before.on_lapse, before.insists_on_hold())),
         ("lease", now.lease_ms < before.lease_ms),
         ("retention", now.retention_ms < before.retention_ms),
+        ("caller_ignores", !now.caller_ignores.iter().all(|name| before.caller_ignores.contains(name))),
         ("response.statuses", is_by_statuses),
         ("response.headers", !before.headers.iter().all(|name| now.stores_header(name))),
         ("response.max_body_bytes", now.max_body_bytes < before.max_body_bytes),

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_client::http::{ALL_HEADERS, UNSTORED_STATUSES};
+use holdfast_client::http::ALL_HEADERS;
 use serde_json::Value;
 
 use crate::base::limits;
@@ -87,6 +87,12 @@ pub struct Document {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_header: Option<String>,
 
+    /// Headers and cookies that say nothing about the caller, such as `x-shelf` and `cookie:theme`, so that a retry may
+    /// differ in them. `host` stands for the host name
+    #[schemars(length(max = limits::MAX_IGNORED_FIELDS))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caller_ignores: Option<Vec<String>>,
+
     /// Which parts of a request the fingerprint covers
     #[serde(default)]
     pub fingerprint: FingerprintFields,
@@ -134,12 +140,13 @@ pub struct FingerprintFields {
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ResponseFields {
-    /// Statuses of responses that are stored: classes such as `2xx`, or single ones such as `404`
+    /// Statuses of responses that are stored: classes such as `2xx`, or single ones such as `404`. A single one and
+    /// a 5xx are stored even if they invite a retry
     #[schemars(length(max = limits::MAX_POLICY_STATUSES), inner(regex(pattern = "^[2-5](xx|[0-9][0-9])$")))]
     pub statuses: Option<Vec<String>>,
 
-    /// Exceptions from `statuses`: responses that are returned but not stored. A 4xx among them releases the key. A list
-    /// replaces the default, so repeat what you need of that
+    /// Exceptions from `statuses`: responses that are returned but not stored. A 4xx among them releases the key, and
+    /// a 5xx ends like a crash. No other status changes
     #[schemars(length(max = limits::MAX_POLICY_STATUSES), inner(regex(pattern = "^[2-5](xx|[0-9][0-9])$")))]
     pub skip_statuses: Option<Vec<String>>,
 
@@ -204,7 +211,7 @@ pub struct CompletePolicy {
 }
 
 /// The fields of a contract, in display order. `endpoints` and `tenants` are not among them: they select who gets it.
-pub(crate) const FIELDS: [&str; 30] = [
+pub(crate) const FIELDS: [&str; 31] = [
     "severity",
     "stage",
     "consistency",
@@ -214,6 +221,7 @@ pub(crate) const FIELDS: [&str; 30] = [
     "retention",
     "retry_window",
     "client_header",
+    "caller_ignores",
     "fingerprint.headers",
     "fingerprint.keep",
     "fingerprint.leave_out",
@@ -267,10 +275,10 @@ impl Document {
             callers: None,
             exempt: None,
             client_header: None,
+            caller_ignores: None,
             fingerprint: FingerprintFields { headers: texts(&["content-type"]), ..FingerprintFields::default() },
             response: ResponseFields {
                 statuses: texts(&["2xx", "3xx", "4xx"]),
-                skip_statuses: Some(UNSTORED_STATUSES.iter().map(u16::to_string).collect()),
                 headers: texts(&[ALL_HEADERS]),
                 max_body_bytes: u64::try_from(limits::DEFAULT_ENVELOPE_BODY_BYTES).ok(),
                 ..ResponseFields::default()
@@ -339,6 +347,7 @@ impl Document {
             callers: self.callers.or(other.callers),
             exempt: self.exempt.or(other.exempt),
             client_header: self.client_header.or(other.client_header),
+            caller_ignores: self.caller_ignores.or(other.caller_ignores),
             fingerprint: FingerprintFields {
                 headers: self.fingerprint.headers.or(other.fingerprint.headers),
                 keep: self.fingerprint.keep.or(other.fingerprint.keep),
@@ -438,7 +447,7 @@ mod tests {
             "fail": "closed", "on_lapse": "hold", "lease": "1s", "retention": "2d", "retry_window": "1d", "owner": "o",
             "justification": "j", "fingerprint": { "headers": ["h"], "keep": ["/a"], "leave_out": ["/b"], "keep_query": ["a"],
                 "leave_out_query": ["b"] },
-            "client_header": "x-app", "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },
+            "client_header": "x-app", "caller_ignores": ["x-shelf"], "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },
             "response": { "statuses": ["200"], "skip_statuses": ["201"], "headers": ["x"], "max_body_bytes": 1,
                 "outcome_only": true, "leave_out": ["/a"], "leave_out_headers": ["y"] },
             "limits": { "keys_per_second": 1, "keys_per_second_per_client": 1, "keys_per_second_per_scope": 1,

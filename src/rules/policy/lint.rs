@@ -409,13 +409,13 @@ fn wildcards(document: &Document, found: Reporter<'_>) {
 }
 
 fn responses(contract: &Contract, found: Reporter<'_>) {
-    if !contract.statuses.iter().any(|status| (200..300).contains(status)) {
+    if contract.statuses.stored_unless_default().is_some_and(|stored| stored.range(200..300).next().is_none()) {
         let text = "has no 2xx status, so no successful response is replayed: add \"2xx\"";
         found(Code::SuccessNotStored, "response.statuses", text.to_owned());
     }
-    // Without a list of the policy's own, `Retry-After` decides whether such a response is stored.
+    // Unless the policy names it, `Retry-After` decides whether such a response is stored.
     let passing = |status: &&u16| matches!(**status, 408 | 425 | 429 | 500..=599);
-    let stored: Vec<&u16> = contract.own_statuses().into_iter().flatten().filter(passing).collect();
+    let stored: Vec<&u16> = contract.statuses.always_stored().iter().filter(passing).collect();
     if let (Some(first), Some(last)) = (stored.first(), stored.last()) {
         let which = if first == last { first.to_string() } else { format!("{first} to {last}") };
         let text = format!("{which} may be temporary, and every retry would get it: add it to skip_statuses");

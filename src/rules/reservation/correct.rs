@@ -106,6 +106,13 @@ impl Record {
         is_correctable.then_some(2 * retractions + 1)
     }
 
+    /// The same, where the status of the stored response is known. An error may be corrected too: a rate limiter's 429
+    /// without `Retry-After` is stored although nothing has run.
+    pub(crate) fn revision_beside(&self, status: Option<u16>) -> Option<u32> {
+        let of_error = || Some(2 * u32::try_from(self.retracted.len()).ok()? + 1).filter(|_| status >= Some(400));
+        self.revision().or_else(of_error)
+    }
+
     /// Lists a completion as retracted, and removes it from its grant. Returns `false` if it was listed already.
     pub(super) fn retract(&mut self, retraction: Retraction) -> bool {
         let Retraction { token, envelope } = retraction;

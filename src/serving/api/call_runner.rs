@@ -12,9 +12,9 @@ use holdfast_client::trace::{self, TraceContext};
 use super::decode;
 use super::error::{ApiError, Code};
 use super::grpc::Services;
-use super::{peek, refusals, reserve_call};
+use super::{end_call, peek, refusals, reserve_call, withdraw};
 use crate::base::clock::Monotonic;
-use crate::base::ids::{EndpointName, FingerprintMethod, GroupId, PartitionId};
+use crate::base::ids::{EndpointName, FingerprintMethod, GroupId, Owner, PartitionId};
 use crate::base::limits;
 use crate::base::peer_proto::v1::{
     self as wire, AcceptClock, ControlPosition, ForwardAnswer, ForwardCall, NotLeader, Operate, Operated,
@@ -30,6 +30,7 @@ use crate::router::config_calls::{ConfigChangeCall, ConfigPositionCall, TrafficC
 use crate::router::key_response::KeyResponse;
 use crate::router::protection::RewriteCall;
 use crate::router::{self, Router, serve_forwarded};
+use crate::rules::caller::Caller;
 use crate::storage::codec::cluster_config::{command_from, signature_from};
 use crate::storage::codec::payload::rewrites_from;
 use crate::storage::codec::traffic::report_from;
@@ -75,6 +76,10 @@ struct CallOptions {
     only_compares: bool,
     /// See [`ReserveCall`].
     path: Option<EndpointName>,
+    /// The fields of the sender that its policy ignores.
+    ignored_fields: Vec<String>,
+    /// In place of a sender.
+    owner: Option<Owner>,
 }
 
 /// Parses a call of a client session. The future serves it.
@@ -88,13 +93,15 @@ pub(super) fn run_session_call(services: &Services, call: v1::SessionCall, recei
         is_region_unreachable: false,
         only_compares: false,
         path: None,
+        ignored_fields: Vec::new(),
+        owner: None,
     };
     run(CallTarget::AnyNode(&services.router), call, &traceparent, options)
 }
 
 /// Answers a call that another node has forwarded. This node does not forward it again.
 pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, received: Monotonic) -> ForwardAnswer {
-    let ForwardCall { call, fingerprint_version, fingerprint_selection, operate, unreached, only_compares, path } =
+    let ForwardCall { call, fingerprint_version, fingerprint_selection, operate, unreached, only_compares, path, ignored_fields, owner } =
         call;
     let v1::SessionCall { id, timeout_ms, traceparent, call } = call.unwrap_or_default();
     let options = CallOptions {
@@ -106,6 +113,8 @@ pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, recei
         is_region_unreachable: unreached,
         only_compares,
         path: Some(path).filter(|path| !path.is_empty()).and_then(|path| EndpointName::parse(&path).ok()),
+        ignored_fields,
+        owner: Owner::parse(&owner),
     };
     let served = match operate {
         None => run(CallTarget::ThisNode(region), call, &traceparent, options).await.map(|answer| (Some(answer), None)),
@@ -210,7 +219,7 @@ fn run<'a>(
 
 /// Each kind of call gets a future of its own type, which has neither the message nor the states of the other kinds.
 fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions) -> Result<RunningCall<'_>, ApiError> {
-    let CallOptions { received, timeout, max_body_bytes, fingerprint, is_region_unreachable, only_compares, path } =
+    let CallOptions { received, timeout, max_body_bytes, fingerprint, is_region_unreachable, only_compares, path, ignored_fields, owner } =
         options;
     let until = router::call_deadline(received, timeout, Duration::ZERO);
     Ok(match message.ok_or_else(unsupported_call)? {
@@ -222,8 +231,12 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
                 }
                 CallTarget::ThisNode(_) => {
                     let until = router::call_deadline(received, timeout, input.wait());
-                    let call = input.into_forwarded_call(fingerprint).ok_or_else(unsupported_call)?;
-                    let call = ReserveCall { path, is_region_unreachable, only_compares, ..call };
+                    let mut call = input.into_forwarded_call(fingerprint).ok_or_else(unsupported_call)?;
+                    if let Some(Caller::Sender(sender)) = &mut call.caller {
+                        sender.ignored = ignored_fields;
+                    }
+                    let caller = owner.map(Caller::Known).or(call.caller);
+                    let call = ReserveCall { path, caller, is_region_unreachable, only_compares, ..call };
                     target.call(call, until, Answer::Reserve)
                 }
             }
@@ -233,6 +246,17 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
             let CallTarget::AnyNode(router) = target else { return Err(unsupported_call()) };
             let input = decode::reserve(request, received)?;
             Box::pin(async move { peek::peek(router, input).await.map(Answer::Peek) })
+        }
+        Message::End(request) => {
+            // The node that has got it forwards the calls that it decides on.
+            let CallTarget::AnyNode(router) = target else { return Err(unsupported_call()) };
+            let call = decode::end(*request, max_body_bytes)?;
+            Box::pin(async move { end_call::end(router, call, until).await.map(Answer::End) })
+        }
+        Message::Withdraw(request) => {
+            let CallTarget::AnyNode(router) = target else { return Err(unsupported_call()) };
+            let input = decode::reserve(request, received)?;
+            Box::pin(async move { withdraw::withdraw(router, input, timeout).await.map(Answer::Withdraw) })
         }
         Message::Complete(request) => target.call(decode::complete(request, max_body_bytes)?, until, Answer::Complete),
         Message::Release(request) => match (decode::release(request, max_body_bytes)?, target) {

@@ -3,6 +3,8 @@
 //!
 //! Deliberately absent: checks that need the store, such as the MAC of a token or the existence of a home.
 
+mod ending;
+mod sender;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -12,6 +14,7 @@ use holdfast_client::fingerprint::{
 };
 use holdfast_client::proto::v1;
 
+pub(super) use self::ending::{ParsedEnd, end};
 use self::validate::invalid;
 use super::error::{ApiError, Code};
 use super::refusals::Refusal;
@@ -22,6 +25,7 @@ use crate::region::calls::{
     CheckpointCall, ClaimCall, CompleteCall, ExtendCall, GrantCall, KeepCall, LookupCall, OperatorVerdict, ReleaseCall,
     ReserveCall, ResolveCall,
 };
+use crate::rules::caller::Caller;
 use crate::rules::cluster_config::Signature;
 use crate::rules::policy::coverage::DEFAULT_ENDPOINT;
 use crate::rules::policy::path_policy::{JOB_PATH, path_name};
@@ -46,6 +50,7 @@ pub(super) fn complete(request: v1::CompleteRequest, max_body_bytes: usize) -> R
         token: validate::token(token)?,
         envelope: validate::envelope(envelope, max_body_bytes)?,
         retention_ms: retention_ms.map(validate::retention_ms).transpose()?,
+        claims: None,
     })
 }
 
@@ -211,6 +216,7 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         correlation_id,
         kind,
         worker,
+        sender,
     } = request;
     let key = validate::record_key(&tenant, &key)?;
     validate::client_version(&client_version)?;
@@ -233,13 +239,17 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         true => EndpointName::parse(JOB_PATH).ok(),
         false => path_name(&endpoint, &request.method, &request.path),
     });
+    let caller = match sender {
+        Some(sender) => Some(sender::caller(*sender, &key, kind, request.as_deref())?),
+        None => validate::caller(&caller)?.map(|digest| Caller::Known(digest.into())),
+    };
     let call = Box::new(ReserveCall {
         key,
         path,
         correlation_id: validate::story_text(correlation_id),
         endpoint,
         fingerprint,
-        caller: validate::caller(&caller)?,
+        caller,
         is_shared: shared,
         is_repeatable: repeatable,
         worker: validate::worker(kind, worker)?,

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::access::{Caller, KeyRequest};
 use super::error::ApiError;
 use super::key_reads::KeyRead;
-use super::{decode, encode, peek, refusals, reserve_call};
+use super::{decode, encode, end_call, peek, refusals, reserve_call, withdraw};
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::router::call::Call;
@@ -104,6 +104,23 @@ impl Reservations for Services {
         let response = reserve_call::reserve(&self.router, input, timing.timeout).await?;
         read.audit(&self.router, &response).await?;
         Ok(Response::new(response))
+    }
+
+    async fn end(&self, request: Request<v1::EndRequest>) -> GrpcResult<v1::EndResponse> {
+        let timing = CallTiming::now(&request);
+        let caller = Caller::of(request.extensions());
+        let message = caller.authorize(request.into_inner())?;
+        let read = KeyRead::new(&caller, &message.tenant, &message.key);
+        let until = router::call_deadline(timing.received, timing.timeout, Duration::ZERO);
+        let response = end_call::end(&self.router, decode::end(message, self.max_envelope_body_bytes)?, until).await?;
+        read.audit(&self.router, &response).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn withdraw(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::WithdrawResponse> {
+        let timing = CallTiming::now(&request);
+        let input = decode::reserve(authorized(request)?, timing.received)?;
+        Ok(Response::new(withdraw::withdraw(&self.router, input, timing.timeout).await?))
     }
 
     async fn complete(&self, request: Request<v1::CompleteRequest>) -> GrpcResult<v1::CompleteResponse> {

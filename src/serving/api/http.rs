@@ -5,6 +5,7 @@
 
 mod base64_text;
 mod conflicts;
+mod endings;
 mod error_pages;
 mod extract;
 pub(super) mod fuzz;
@@ -15,6 +16,7 @@ mod reference_docs;
 mod requests;
 mod responses;
 mod schemas;
+mod sender;
 pub(super) mod session_messages;
 mod strict_json;
 mod traffic;
@@ -82,12 +84,16 @@ impl JsonCalls {
         Self(Arc::new(HttpState { router, queries, max_envelope_body_bytes, openapi: openapi::document() }))
     }
 
-    /// Serves the two calls of every order without the route table. Returns any other request.
+    /// Serves the calls of every order without the route table. Returns any other request.
     pub(super) fn serve_directly(&self, request: Request) -> Result<BoxFuture<Response, Infallible>, Request> {
         let app = State(Arc::clone(&self.0));
         match (request.method(), request.uri().path()) {
             (&Method::POST, "/v1/reserve") => {
                 let handler = |request: Request| reserve(app, Caller::of(request.extensions()), request);
+                Ok(Box::pin(extract::add_ignored_header(request, handler).map(Ok)))
+            }
+            (&Method::POST, "/v1/end") => {
+                let handler = |request: Request| endings::end(app, Caller::of(request.extensions()), request);
                 Ok(Box::pin(extract::add_ignored_header(request, handler).map(Ok)))
             }
             (&Method::POST, "/v1/complete") => {
@@ -103,6 +109,8 @@ impl JsonCalls {
 pub(super) fn routes(calls: &JsonCalls) -> axum::Router {
     axum::Router::new()
         .route("/v1/reserve", post(reserve))
+        .route("/v1/end", post(endings::end))
+        .route("/v1/withdraw", post(endings::withdraw))
         .route("/v1/complete", post(complete))
         .route("/v1/release", post(release))
         .route("/v1/extend", post(extend))

@@ -31,6 +31,7 @@ impl KeyRead {
         match &call.call {
             Some(Call::Reserve(request) | Call::Peek(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Lookup(request)) => Self::new(caller, &request.tenant, &request.key),
+            Some(Call::End(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Claim(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(
                 Call::Complete(_)
@@ -38,6 +39,7 @@ impl KeyRead {
                 | Call::Extend(_)
                 | Call::Checkpoint(_)
                 | Call::Keep(_)
+                | Call::Withdraw(_)
                 | Call::Resolve(_),
             )
             | None => Self(None),
@@ -97,6 +99,12 @@ impl StoredData for v1::PeekResponse {
     }
 }
 
+impl StoredData for v1::EndResponse {
+    fn read_kind(&self) -> Option<ReadKind> {
+        matches!(self.outcome, Some(v1::end_response::Outcome::Late(v1::Late { first: Some(_) }))).then_some(ReadKind::Reservation)
+    }
+}
+
 impl StoredData for v1::ClaimResponse {
     fn read_kind(&self) -> Option<ReadKind> {
         let Some(v1::claim_response::Outcome::Claimed(claimed)) = &self.outcome else { return None };
@@ -110,12 +118,14 @@ impl StoredData for Answer {
             Self::Reserve(response) => response.read_kind(),
             Self::Lookup(response) => response.read_kind(),
             Self::Peek(response) => response.read_kind(),
+            Self::End(response) => response.read_kind(),
             Self::Claim(response) => response.read_kind(),
             Self::Complete(_)
             | Self::Release(_)
             | Self::Extend(_)
             | Self::Checkpoint(_)
             | Self::Keep(_)
+            | Self::Withdraw(_)
             | Self::Resolve(_)
             | Self::Failure(_) => None,
         }

@@ -21,6 +21,7 @@ pub(crate) mod decode;
 mod dispatch;
 mod doubt;
 pub(crate) mod encode;
+mod end_call;
 pub(crate) mod error;
 mod forward;
 pub(crate) mod governance;
@@ -36,6 +37,7 @@ mod peek;
 mod peer_service;
 pub(crate) mod protection;
 pub(crate) mod queries;
+mod redirects;
 mod refusals;
 pub(crate) mod regions;
 pub(crate) mod registration;
@@ -45,6 +47,7 @@ mod session;
 mod status;
 mod traffic;
 mod upgrade;
+mod withdraw;
 
 #[doc(hidden)]
 pub use self::http::fuzz::refusals;

@@ -103,7 +103,7 @@ async fn replay(router: &Router, input: ParsedReserve, timeout: Duration) -> Out
     match reserve_call::reserve(router, input, Some(timeout)).await.map(|response| response.outcome) {
         Ok(Some(Reserved::Replay(replay))) => Outcome::Replay(replay),
         Ok(Some(Reserved::Mismatch(mismatch))) => Outcome::Mismatch(mismatch),
-        Ok(Some(Reserved::OtherCaller(other))) => Outcome::OtherCaller(other),
+        Ok(Some(Reserved::OtherCaller(other))) if other.digest_fields.is_empty() => Outcome::OtherCaller(other),
         Ok(_) | Err(_) => Outcome::InUse(v1::InUse {}),
     }
 }

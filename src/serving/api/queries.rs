@@ -112,7 +112,7 @@ impl QueryService {
         let v1::GetContractRequest { tenant, endpoint } = caller.authorize(request)?;
         let (tenant, endpoint) = (decode::tenant(&tenant)?, decode::endpoint(&endpoint)?);
         let (contract, policy, revision) = self.router.region().config().contract(&tenant, &endpoint)?;
-        let statuses = contract.own_statuses().map(|own| own.iter().copied().map(u32::from).collect());
+        let statuses = contract.statuses.stored_unless_default().map(|own| own.into_iter().map(u32::from).collect());
         // The target is always covered, and is no header to the caller.
         let selected = contract.selection.headers().iter().filter(|name| !name.starts_with(':'));
         Ok(v1::Contract {

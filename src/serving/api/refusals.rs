@@ -1,22 +1,21 @@
-//! Keeps a response that is final only for the credentials that got it: a 401, 402 or 403.
+//! Keeps a response that is final only for the credentials that got it: a 401, or a 402 or 403 with a challenge.
 //!
 //! Such a status may be a provider's, passed on after a charge, so the same credentials must not run again. But a fresh
 //! token has to run under the same key, and the answer of a key never changes. So the key is released, and the response
 //! completes a second key, which is derived from the key and the credentials. The host name is not
 //! part of it, or a retry in another region would run.
 
-use std::time::Duration;
-
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use sha2::{Digest as _, Sha256};
 
 use super::error::ApiError;
-use crate::base::clock::{self, Monotonic};
+use crate::base::clock::Monotonic;
 use crate::base::ids::{CallerDigest, FingerprintMethod, IdempotencyKey, Nonce, RecordKey};
 use crate::region::calls::{CompleteCall, Envelope, GrantCall, LookupCall, ReleaseCall, ReserveCall};
 use crate::region::failure::{CallError, Failure};
 use crate::router::Router;
+use crate::rules::caller::Difference;
 use crate::rules::policy::response_filter::COOKIE_HEADERS;
 
 /// A response, and the caller for whom it is final.
@@ -24,14 +23,6 @@ use crate::rules::policy::response_filter::COOKIE_HEADERS;
 pub(super) struct Refusal {
     pub(super) envelope: Envelope,
     pub(super) caller: CallerDigest,
-}
-
-/// The sender of a Reserve.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Asker {
-    pub(super) caller: CallerDigest,
-    /// Its key belongs to no host name.
-    pub(super) is_shared: bool,
 }
 
 /// Releases a grant. A refusal is stored first, or a retry that waits for the key would run.
@@ -49,14 +40,18 @@ pub(super) async fn release(
 
 /// Looks for an earlier refusal of a caller who has just been granted the key. If there is one, the grant is released, and
 /// the returned outcome takes its place.
-pub(super) async fn recall(
-    router: &Router,
-    grant: GrantCall,
-    asker: Asker,
-    until: Monotonic,
-) -> Result<Option<Outcome>, ApiError> {
-    // The grant is also released if the lookup fails: nobody would execute it, and its key would be held.
-    let Some(found) = find(router, &grant, asker, until).await.transpose() else { return Ok(None) };
+pub(super) async fn recall(router: &Router, call: &ReserveCall, token: &str, until: Monotonic) -> Result<Option<Outcome>, ApiError> {
+    let Some(caller) = &call.caller else { return Ok(None) };
+    let grant = GrantCall { key: call.key.clone(), token: token.to_owned() };
+    let mut found = None;
+    for digest in caller.refusal_digests() {
+        // The grant is also released if the lookup fails: nobody would execute it, and its key would be held.
+        found = find(router, &grant, digest, call.is_shared || caller.ignores_host(), until).await.transpose();
+        if found.is_some() {
+            break;
+        }
+    }
+    let Some(found) = found else { return Ok(None) };
     router.call(&ReleaseCall(grant), until).await.map_err(into_indefinite)?;
     found.map(Some)
 }
@@ -67,25 +62,11 @@ async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Mono
     envelope.headers.retain(|(name, _)| !COOKIE_HEADERS.contains(&name.as_str()));
     let claims = router.region().keys().verify_token(&grant.key, &grant.token, until).await?;
     let reserve = ReserveCall {
-        key: key_of_refusal(&grant.key, caller),
-        endpoint: claims.endpoint,
-        path: None,
-        correlation_id: String::new(),
         fingerprint: FingerprintMethod::OPAQUE
             .fingerprint(fingerprint_of_refusal(&claims.fingerprint.digest, caller).into()),
         caller: None,
-        is_shared: true,
-        is_repeatable: true,
-        worker: String::new(),
-        // The same in a resend of the Release, which then gets the same grant.
-        nonce: claims.nonce.or_else(|| Nonce::parse(&caller.0).ok()),
-        lease_ms: None,
-        wait: Duration::ZERO,
-        received: clock::monotonic(),
-        seen_position: None,
-        client_version: String::new(),
-        is_region_unreachable: false,
-        only_compares: false,
+        nonce: claims.nonce.clone().or_else(|| Nonce::parse(&caller.0).ok()),
+        ..ReserveCall::of_grant(key_of_refusal(&grant.key, caller), &claims)
     };
     let (key, token) = match router.call(&reserve, until).await?.outcome {
         Some(Outcome::Granted(granted)) => (reserve.key, granted.token),
@@ -93,14 +74,15 @@ async fn store(router: &Router, grant: &GrantCall, refusal: Refusal, until: Mono
         // There is no room for a second key, so the response becomes final for every caller.
         _ => (grant.key.clone(), grant.token.clone()),
     };
-    router.call(&CompleteCall { key, token, envelope, retention_ms: None }, until).await?;
+    router.call(&CompleteCall { key, token, envelope, retention_ms: None, claims: None }, until).await?;
     Ok(())
 }
 
 async fn find(
     router: &Router,
     grant: &GrantCall,
-    Asker { caller, is_shared }: Asker,
+    caller: CallerDigest,
+    is_for_all_hosts: bool,
     until: Monotonic,
 ) -> Result<Option<Outcome>, ApiError> {
     let record = match router.call(&LookupCall(key_of_refusal(&grant.key, caller)), until).await {
@@ -111,8 +93,8 @@ async fn find(
     let Some(record) = record.filter(|record| record.envelope.is_some()) else { return Ok(None) };
     let claims = router.region().keys().verify_token(&grant.key, &grant.token, until).await?;
     let v1::Record { fingerprint, envelope, completed_at_unix_ms, expires_at_unix_ms, fencing, .. } = record;
-    Ok(Some(if !is_shared && !fingerprint.ends_with(&caller.of_host()) {
-        Outcome::OtherCaller(v1::OtherCaller {})
+    Ok(Some(if !is_for_all_hosts && !fingerprint.ends_with(&caller.of_host()) {
+        Outcome::OtherCaller(v1::OtherCaller { advice: Difference::OF_HOST.advice(), digest_fields: Vec::new() })
     } else if fingerprint.starts_with(&Sha256::digest(&claims.fingerprint.digest)) {
         Outcome::Replay(v1::Replay { envelope, completed_at_unix_ms, expires_at_unix_ms, fencing })
     } else {

@@ -14,13 +14,15 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 
 use super::decode::{self, ParsedReserve};
 use super::error::{ApiError, Code};
-use super::refusals;
+use super::{redirects, refusals};
 use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod};
 use crate::base::platform;
-use crate::region::calls::{GrantCall, ReserveCall};
+use crate::region::calls::ReserveCall;
 use crate::region::failure::{CallError, Cause, Failure};
+use crate::router::proto_convert::epoch;
 use crate::router::{self, Router};
+use crate::rules::caller::Caller;
 use crate::rules::cluster_config::fingerprint_selection::BUILT_IN;
 
 /// Size from which the fingerprint of a body is computed on another thread, in bytes: at about 100 MB/s this takes half
@@ -41,48 +43,109 @@ struct SentRequest<'a> {
 /// Serves a Reserve on the leader of the key's partition.
 pub(super) async fn reserve(
     router: &Router,
-    mut input: ParsedReserve,
+    input: ParsedReserve,
     timeout: Option<Duration>,
 ) -> Result<v1::ReserveResponse, ApiError> {
     let until = router::call_deadline(input.received(), timeout, input.wait());
-    let (ParsedReserve::WithDigest(call) | ParsedReserve::WithRequest { call, .. }) = &mut input;
+    let (mut call, request) = match input {
+        ParsedReserve::WithDigest(call) => (call, None),
+        ParsedReserve::WithRequest { call, request } => (call, Some(request)),
+    };
     // Fingerprints cover the name as it was sent. Records and metrics get one without user data.
     let sent_name = call.endpoint.clone();
     if let Some(name) = router.region().config().stored_name(Some(&call.key.tenant), &sent_name) {
         call.endpoint = name;
         call.path.get_or_insert_with(|| sent_name.clone());
     }
-    let asker = call.caller.map(|caller| (call.key.clone(), refusals::Asker { caller, is_shared: call.is_shared }));
-    let response = match input {
-        ParsedReserve::WithDigest(call) => reserve_with_digest(router, call, until).await?,
-        ParsedReserve::WithRequest { call, request } => {
-            reserve_with_request(router, call, SentRequest { request: &request, endpoint: &sent_name }, until).await?
-        }
-    };
-    match (asker, &response.outcome) {
-        (Some((key, asker)), Some(Outcome::Granted(grant))) if grant.attempt > 1 => {
-            let grant = GrantCall { key, token: grant.token.clone() };
-            let refused = Box::pin(refusals::recall(router, grant, asker, until)).await?;
+    if let Err(digest_fields) = prepare_caller(router, &mut call) {
+        let epoch = Some(epoch(&Box::pin(router.region().keys().locate(&call.key, until)).await?));
+        let question = Outcome::OtherCaller(v1::OtherCaller { digest_fields, advice: String::new() });
+        return Ok(v1::ReserveResponse { outcome: Some(question), epoch });
+    }
+    let sent = request.as_deref().map(|request| SentRequest { request, endpoint: &sent_name });
+    let result = compare_and_reserve(router, &mut call, sent, until).await;
+    if call.caller.is_some() && is_of_another_request(&result) {
+        return Box::pin(redirect_or(router, call, sent, result, until)).await;
+    }
+    let response = result?;
+    match &response.outcome {
+        Some(Outcome::Granted(grant)) if grant.attempt > 1 => {
+            let refused = Box::pin(refusals::recall(router, &call, &grant.token, until)).await?;
             Ok(v1::ReserveResponse { outcome: refused.or(response.outcome), ..response })
         }
         _ => Ok(response),
     }
 }
 
+/// Gives the sender what its policy ignores. Before version 18 of the cluster it has to be one digest, and the error has
+/// the fields of which the client has to compute that.
+fn prepare_caller(router: &Router, call: &mut ReserveCall) -> Result<(), Vec<String>> {
+    let Some(Caller::Sender(sender)) = &mut call.caller else { return Ok(()) };
+    if !router.region().cluster_config().version.has_owner_fields() {
+        call.caller = Some(Caller::Known(sender.as_digest(call.key.key.as_str())?.into()));
+        return Ok(());
+    }
+    // Policies that cannot be read refuse new grants, and replays are compared by all fields.
+    let _unreadable = router.region().config().with_effective_policy(&call.key.tenant, &call.endpoint, |policy, _| {
+        sender.ignored.clone_from(&policy.contract.caller_ignores);
+    });
+    Ok(())
+}
+
+async fn compare_and_reserve(
+    router: &Router,
+    call: &mut ReserveCall,
+    sent: Option<SentRequest<'_>>,
+    until: Monotonic,
+) -> Result<v1::ReserveResponse, ApiError> {
+    match sent {
+        None => reserve_with_digest(router, call, until).await,
+        Some(sent) => reserve_with_request(router, call, sent, until).await,
+    }
+}
+
+/// Whether a Reserve found its key bound to another request, which may be the one that followed a redirect.
+fn is_of_another_request(result: &Result<v1::ReserveResponse, ApiError>) -> bool {
+    match result.as_ref().map(|response| &response.outcome) {
+        Ok(Some(Outcome::OtherCaller(other))) => other.digest_fields.is_empty(),
+        Ok(outcome) => matches!(outcome, Some(Outcome::Mismatch(_))),
+        Err(error) => error.code() == Code::RequestNotComparable,
+    }
+}
+
+/// Returns the redirect that this request has got before, or else its refusal.
+async fn redirect_or(
+    router: &Router,
+    mut call: Box<ReserveCall>,
+    sent: Option<SentRequest<'_>>,
+    refusal: Result<v1::ReserveResponse, ApiError>,
+    until: Monotonic,
+) -> Result<v1::ReserveResponse, ApiError> {
+    let target = sent.map_or("", |sent| sent.request.path.as_str());
+    let Some(key) = redirects::find(router, &call, target, until).await? else { return refusal };
+    if let Some(Caller::Sender(sender)) = &mut call.caller {
+        sender.fix_joint_digest(call.key.key.as_str());
+    }
+    // The client's position is that of another partition.
+    (call.key, call.wait, call.seen_position, call.only_compares) = (key, Duration::ZERO, None, true);
+    let repeated = compare_and_reserve(router, &mut call, sent, until).await;
+    if is_of_another_request(&repeated) { refusal } else { repeated }
+}
+
 /// Serves a Reserve with a digest that the caller computed. If the key has a fingerprint that the store computed, the
 /// digest may still be the same: clients compute theirs by the published definition.
 async fn reserve_with_digest(
     router: &Router,
-    call: Box<ReserveCall>,
+    call: &ReserveCall,
     until: Monotonic,
 ) -> Result<v1::ReserveResponse, ApiError> {
     for _ in 0..MAX_METHODS {
-        let granted = match router.call(&*call, until).await {
+        let granted = match router.call(call, until).await {
             Err(CallError { failure: Failure::OtherMethod(granted), .. }) => granted,
             result => return Ok(result?),
         };
         let fingerprint = granted.fingerprint(Arc::clone(&call.fingerprint.digest));
-        match Box::pin(router.call(&ReserveCall { fingerprint, only_compares: true, ..(*call).clone() }, until)).await {
+        match Box::pin(router.call(&ReserveCall { fingerprint, only_compares: true, ..call.clone() }, until)).await {
             // Digests of the same request also differ if they were computed with different methods.
             Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) => return Err(not_comparable(granted)),
             // The key was released or granted again in between.
@@ -96,7 +159,7 @@ async fn reserve_with_digest(
 /// Serves a Reserve whose fingerprint the store computes.
 async fn reserve_with_request(
     router: &Router,
-    mut call: Box<ReserveCall>,
+    call: &mut ReserveCall,
     sent: SentRequest<'_>,
     until: Monotonic,
 ) -> Result<v1::ReserveResponse, ApiError> {
@@ -124,7 +187,7 @@ async fn reserve_with_request(
             return if is_unsure { Err(not_comparable(method)) } else { Ok(*mismatch) };
         }
         if method == FingerprintMethod::OPAQUE {
-            match Box::pin(reserve_as_client_digest(router, call.clone(), sent, new.selection, until)).await? {
+            match Box::pin(reserve_as_client_digest(router, Box::new(call.clone()), sent, new.selection, until)).await? {
                 Some(outcome) => return Ok(outcome),
                 None => method = new,
             }

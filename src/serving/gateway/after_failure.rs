@@ -5,13 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_client::http::{OnFailure, OnLapse, Stage};
+use holdfast_client::http::{OnLapse, Profile, Stage};
 use http::{Method, Uri};
 
 use super::config_snapshot::ConfigSnapshot;
 use super::route::Route;
 use super::settings::RouteSettings;
 use crate::base::ids::{EndpointName, TenantId};
+use crate::rules::ending::reply::Reply;
+use crate::rules::ending::{self, AfterFailure, Ending, Facts, Terms, Work};
 use crate::rules::policy::coverage::holds_keys;
 
 /// What the retry of a failed request gets.
@@ -107,11 +109,23 @@ fn retry_at(config: &ConfigSnapshot, route: &Route, method: &Method, path: &str)
     if rules.stage() <= Stage::Observe {
         return (Retry::Unprotected, false);
     }
-    let replays_failures = rules.stores_failures();
+    let facts = Facts {
+        work: if route.settings.webhook.is_some() { Work::SignedWebhook } else { Work::Call },
+        reply: Some(Reply { status: 500, ..Reply::default() }),
+        on_failure: rules.on_failure(),
+        statuses: rules.statuses().map(|listed| listed.iter().copied().collect()),
+        follows_stripe: rules.profile() == Profile::Stripe,
+        ..Facts::default()
+    };
+    let (tenant, name) = (TenantId::parse(&config.settings.tenant).ok(), EndpointName::parse(&endpoint).ok());
+    let policy = name.map(|name| config.policies.set.effective(tenant.as_ref(), &name).complete);
+    let statuses = &policy.map(|policy| policy.contract.statuses.clone()).unwrap_or_default();
+    let after_failure = AfterFailure::of(rules.on_lapse(), rules.holds_by_default(), false);
+    let ending = ending::decide(&facts, Terms { after_failure, statuses });
     let retry = match rules.on_lapse() {
-        _ if !replays_failures && route.settings.on_failure == Some(OnFailure::Release) => Retry::Released,
+        _ if ending == Ending::Released => Retry::Released,
         OnLapse::Hold => Retry::Held,
         OnLapse::Regrant => Retry::Flagged,
     };
-    (retry, replays_failures)
+    (retry, ending == Ending::StoredFailure)
 }

@@ -25,8 +25,9 @@ pub(super) fn rules(
     keys: &RouteKeys,
 ) -> Result<Rules, InvalidSettings> {
     let contract = &promise.contract;
-    let mut rules = contract
-        .with_endings(Rules::of(severity_of(contract.severity)))
+    let of_severity = Rules::of(severity_of(contract.severity));
+    let mut rules = if contract.holds_by_default { of_severity } else { of_severity.with_on_lapse(contract.on_lapse) };
+    rules = rules
         .with_stage(route.stage.unwrap_or(contract.stage))
         .with_fail(route.fail.unwrap_or(contract.fail))
         .with_fingerprint_headers(contract.selection.headers())

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use crate::base::ids::{
-    CallerDigest, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey, Nonce, RecordKey,
+    Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey, Nonce, Owner, RecordKey,
     RegionName, TenantId,
 };
 use crate::base::time::LogTime;
@@ -147,7 +147,7 @@ pub(super) fn fingerprint_to(fingerprint: &Fingerprint) -> pb::Fingerprint {
         version: fingerprint.version,
         selection: fingerprint.selection,
         digest: Bytes::copy_from_slice(&fingerprint.digest),
-        owner: fingerprint.owner.map(|owner| Bytes::copy_from_slice(&owner.0)).unwrap_or_default(),
+        owner: fingerprint.owner.as_ref().map(|owner| Bytes::copy_from_slice(owner.as_bytes())).unwrap_or_default(),
     }
 }
 
@@ -156,12 +156,12 @@ pub(super) fn fingerprint_from(
     what: &'static str,
 ) -> Result<Fingerprint, CodecError> {
     let fingerprint = required(fingerprint, what, "fingerprint")?;
-    let owner = (!fingerprint.owner.is_empty()).then(|| fingerprint.owner.as_ref().try_into().map(CallerDigest));
+    let owner = (!fingerprint.owner.is_empty()).then(|| Owner::parse(&fingerprint.owner).ok_or(CodecError::Field { what, field: "owner" }));
     Ok(Fingerprint {
         version: fingerprint.version,
         selection: fingerprint.selection,
         digest: fingerprint.digest.as_ref().into(),
-        owner: owner.transpose().map_err(|_| CodecError::Field { what, field: "owner" })?,
+        owner: owner.transpose()?,
     })
 }
 

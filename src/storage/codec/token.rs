@@ -16,6 +16,7 @@ use crate::base::ids::{
 };
 use crate::base::limits;
 use crate::base::time::LogTime;
+use crate::rules::ending::AfterFailure;
 use crate::storage::codec::record::{endpoint_from, fingerprint_from, nonce_from};
 use crate::storage::codec::{FORMAT, decode_message, pb, wire};
 
@@ -64,6 +65,10 @@ pub struct Claims {
     pub policy_revision: u32,
     /// The random name of the attempt.
     pub nonce: Option<Nonce>,
+    /// What follows a failure of the attempt. It depends on the request's path and on earlier grants, which an End lacks.
+    pub after_failure: AfterFailure,
+    /// The key has so many attempts that have lapsed that a failure releases this one.
+    pub is_crowded: bool,
 }
 
 /// Why a token is refused.
@@ -108,6 +113,13 @@ pub fn mint(key: &ClusterKey, claims: &Claims) -> String {
     wire::bytes(&mut bytes, 8, claims.endpoint.as_str().as_bytes());
     wire::number(&mut bytes, 9, claims.policy_revision.into());
     wire::nonce(&mut bytes, 10, claims.nonce.as_ref());
+    let after_failure = match claims.after_failure {
+        AfterFailure::Held => 0,
+        AfterFailure::Stored => 1,
+        AfterFailure::Repeated => 2,
+    };
+    wire::number(&mut bytes, 11, after_failure);
+    wire::number(&mut bytes, 12, claims.is_crowded.into());
     if let Some(mac) = mac(key, claims.fencing, &bytes) {
         bytes.extend(mac.finalize().into_bytes().iter().take(MAC_BYTES));
     }
@@ -169,6 +181,12 @@ fn claims(fencing: FencingToken, message: pb::TokenClaims) -> Option<Claims> {
         endpoint: endpoint_from(text(&message.endpoint)?, WHAT).ok()?,
         policy_revision: message.policy_revision,
         nonce: nonce_from(&message.nonce, WHAT).ok()?,
+        after_failure: match message.after_failure {
+            1 => AfterFailure::Stored,
+            2 => AfterFailure::Repeated,
+            _ => AfterFailure::Held,
+        },
+        is_crowded: message.crowded,
     })
 }
 

@@ -37,7 +37,7 @@ pub(super) fn fingerprint(to: &mut Vec<u8>, field: u8, fingerprint: &Fingerprint
         number(to, 1, fingerprint.version.into());
         number(to, 2, fingerprint.selection.into());
         bytes(to, 3, &fingerprint.digest);
-        bytes(to, 4, fingerprint.owner.as_ref().map_or(&[], |owner| &owner.0));
+        bytes(to, 4, fingerprint.owner.as_ref().map_or(&[], crate::base::ids::Owner::as_bytes));
     });
 }
 

@@ -377,6 +377,8 @@ impl Inner {
             Answer::Checkpoint(answer) => &answer.epoch,
             Answer::Lookup(answer) => &answer.epoch,
             Answer::Peek(answer) => &answer.epoch,
+            Answer::End(answer) => &answer.epoch,
+            Answer::Withdraw(answer) => &answer.epoch,
             Answer::Keep(answer) => &answer.epoch,
             Answer::Claim(answer) => &answer.epoch,
             Answer::Resolve(answer) => &answer.epoch,

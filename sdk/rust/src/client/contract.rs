@@ -125,12 +125,8 @@ fn rules(severity: Severity, message: &v1::Contract) -> Option<Rules> {
         .with_headers(&message.headers)
         .ok()?;
     let rules = if message.hold_by_default { rules.with_hold_by_default() } else { rules };
-    let rules = match message.client_header.parse() {
+    Some(match message.client_header.parse() {
         Ok(name) => rules.with_client_header(name),
         Err(_) => rules,
-    };
-    Some(match &message.statuses {
-        Some(named) => rules.with_statuses(named.statuses.iter().filter_map(|status| u16::try_from(*status).ok())),
-        None => rules,
     })
 }

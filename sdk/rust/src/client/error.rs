@@ -33,6 +33,9 @@ pub mod codes {
     pub const ANSWER_UNKNOWN: &str = "answer-unknown";
     /// The key of a request belongs to other credentials or another host name.
     pub(crate) const OTHER_CALLER: &str = "other-caller";
+    /// A request cannot be compared with the first one of its key.
+    #[cfg(feature = "tower")]
+    pub(crate) const NOT_COMPARABLE: &str = "request-not-comparable";
     /// Too many calls wait in this client to be sent.
     pub const CLIENT_OVERLOADED: &str = "client-overloaded";
     /// The store works, and has more calls than it can serve. Retry later, with the same key.
@@ -129,9 +132,16 @@ impl Error {
     }
 
     /// Only the layer names a caller, so this is no variant of [`Outcome`](super::Outcome) that every program has to match.
-    pub(super) fn other_caller() -> Self {
-        let message = "the key belongs to another caller".to_owned();
+    pub(super) fn other_caller(advice: &str) -> Self {
+        let message = format!("the key belongs to another caller: {advice}");
         SendError::permanent(codes::OTHER_CALLER, Certainty::Definite, message).into_error(Certainty::Definite)
+    }
+
+    /// The error of a request with more headers and cookies than a node takes.
+    #[cfg(feature = "tower")]
+    pub(crate) fn not_comparable() -> Self {
+        let message = "the request has too many headers and cookies".to_owned();
+        SendError::permanent(codes::NOT_COMPARABLE, Certainty::Definite, message).into_error(Certainty::Definite)
     }
 
     /// The error of a grant that can no longer be started.

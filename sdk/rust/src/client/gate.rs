@@ -147,7 +147,7 @@ fn answer_of(v1::PeekResponse { outcome, epoch }: v1::PeekResponse) -> (PeekAnsw
             (PeekAnswer::InUse, Replay::from_message(replay).map(Outcome::Replay).map(response))
         }
         Some(Peeked::Mismatch(_)) => (PeekAnswer::InUse, Some(response(Outcome::Mismatch))),
-        Some(Peeked::OtherCaller(_)) => (PeekAnswer::InUse, Some(Err(Error::other_caller()))),
+        Some(Peeked::OtherCaller(other)) => (PeekAnswer::InUse, Some(Err(Error::other_caller(&other.advice)))),
         Some(Peeked::InUse(_)) | None => (PeekAnswer::InUse, None),
         Some(Peeked::Unused(v1::Unused { confirmed: true, .. })) => (PeekAnswer::Unused, None),
         Some(Peeked::Unused(v1::Unused { healthy: true, .. })) => (PeekAnswer::UnusedOnHealthy, None),

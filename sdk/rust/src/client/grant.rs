@@ -6,7 +6,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use prost::Message as _;
 
 use super::call::CallOptions;
 use super::clock::Moment;
@@ -36,8 +35,10 @@ const TRACING_HEADERS: [&str; 3] = ["correlation-id", "traceparent", "tracestate
 #[derive(Debug)]
 #[must_use = "an effect is executed under a grant: start it, then complete or release it"]
 pub struct Grant {
-    client: Client,
-    id: GrantId,
+    pub(super) client: Client,
+    pub(super) id: GrantId,
+    /// As in the Reserve.
+    pub(super) sender: Option<Box<v1::Sender>>,
     fencing: FencingToken,
     attempt: u32,
     checkpoint: Option<Checkpoint>,
@@ -51,7 +52,7 @@ pub struct Grant {
     finish_by: Mutex<Moment>,
     stage: AtomicU8,
     /// The grant of the same key in the cluster to which the tenant moves.
-    second: Option<Box<Self>>,
+    pub(super) second: Option<Box<Self>>,
     /// Whether a saga has run under this grant.
     #[cfg(feature = "saga")]
     pub(crate) has_saga: std::sync::atomic::AtomicBool,
@@ -108,6 +109,7 @@ impl Grant {
         Self {
             client,
             id: names,
+            sender: None,
             fencing: FencingToken::from_message(granted.fencing),
             attempt: granted.attempt,
             checkpoint: granted.checkpoint.map(Checkpoint::from_message),
@@ -125,6 +127,11 @@ impl Grant {
             #[cfg(any(feature = "saga", feature = "tower"))]
             is_saga_unfinished: false.into(),
         }
+    }
+
+    pub(super) fn of_sender(mut self, sender: Option<Box<v1::Sender>>) -> Self {
+        self.sender = sender;
+        self
     }
 
     /// Combines the grants of two clusters into one, which has the warnings of both and the shorter times.
@@ -260,7 +267,7 @@ impl Grant {
         self.stage.fetch_max(stage, Ordering::AcqRel);
     }
 
-    fn call_options(&self) -> CallOptions {
+    pub(super) fn call_options(&self) -> CallOptions {
         CallOptions::on(self.id.partition)
     }
 
@@ -295,10 +302,12 @@ impl Grant {
         self.advance(STARTED);
         let GrantId { tenant, key, token, .. } = self.id.clone();
         let envelope = Some(envelope.into_message());
-        let request = v1::CompleteRequest { tenant, key, token, envelope, retention_ms };
-        let kept = self.client.0.recent.as_ref().map(|recent| (recent, request.encode_to_vec()));
-        let answered =
-            self.client.call(Call::Complete(request), self.call_options()).await.inspect_err(warn_if_too_large)?;
+        let call = Call::Complete(v1::CompleteRequest { tenant, key, token, envelope, retention_ms });
+        let answered = self.client.call_borrowed(&call, self.call_options()).await.inspect_err(|error| {
+            if error.code() == "envelope-too-large" {
+                warn_of_too_large_response();
+            }
+        })?;
         let Answer::Complete(v1::CompleteResponse { outcome: Some(outcome), epoch }) = answered.response else {
             return Err(unknown_outcome());
         };
@@ -310,15 +319,19 @@ impl Grant {
             Ok(v1::Recorded::Unspecified) | Err(_) => return Err(unknown_outcome()),
         };
         self.advance(FINISHED);
-        // Only its own region completes a `local` grant, which has epoch 0.
-        if let Some((recent, request)) = kept
-            && self.fencing.epoch > 0
-            && let Some(epoch) = epoch
-            && recorded != Recorded::Late
-        {
-            recent.keep(request, epoch, completed.expires_at_unix_ms);
+        if recorded != Recorded::Late {
+            self.keep_for_failover(&call, epoch, completed.expires_at_unix_ms);
         }
         Ok(Completed { recorded, expires_at_unix_ms: completed.expires_at_unix_ms })
+    }
+
+    /// Keeps a call that has completed the key. Only its own region completes a `local` grant, which has epoch 0.
+    pub(super) fn keep_for_failover(&self, call: &Call, epoch: Option<v1::Epoch>, expires_at_unix_ms: u64) {
+        if let Some((recent, epoch)) = self.client.0.recent.as_ref().zip(epoch).filter(|_| self.fencing.epoch > 0) {
+            let mut encoded = Vec::with_capacity(call.encoded_len());
+            call.encode(&mut encoded);
+            recent.keep(encoded, epoch, expires_at_unix_ms);
+        }
     }
 
     /// Gives the grant back: **nothing was executed**, and the next attempt may execute. The release of a claim
@@ -327,21 +340,14 @@ impl Grant {
     /// # Errors
     /// If the store did not confirm.
     pub async fn release(&self) -> Result<UpdateOutcome, Error> {
-        self.release_with(None).await
-    }
-
-    /// Releases the grant. A `refusal` is a response that the store keeps for the caller with that digest.
-    pub(crate) async fn release_with(&self, refusal: Option<([u8; 16], Envelope)>) -> Result<UpdateOutcome, Error> {
         match &self.second {
-            None => self.release_here(refusal).await,
-            Some(second) => {
-                Box::pin(update_in_both(self.release_here(refusal.clone()), second.release_here(refusal))).await
-            }
+            None => self.release_here().await,
+            Some(second) => Box::pin(update_in_both(self.release_here(), second.release_here())).await,
         }
     }
 
-    async fn release_here(&self, refusal: Option<([u8; 16], Envelope)>) -> Result<UpdateOutcome, Error> {
-        let held = self.client.release(self.id.clone(), refusal).await?;
+    async fn release_here(&self) -> Result<UpdateOutcome, Error> {
+        let held = self.client.release(self.id.clone()).await?;
         self.advance(FINISHED);
         Ok(held)
     }
@@ -445,22 +451,19 @@ impl Drop for Grant {
     }
 }
 
-fn unknown_outcome() -> Error {
+pub(super) fn unknown_outcome() -> Error {
     SendError::unknown_outcome().into_error(Certainty::Definite)
 }
 
-/// Warns once. The layer and sagas store the outcome alone in place of such a response, so no caller sees the error.
-fn warn_if_too_large(error: &Error) {
+/// Warns once. The layer and sagas store the outcome alone in place of such a response, so no caller sees an error.
+pub(super) fn warn_of_too_large_response() {
     static WARNED: std::sync::Once = std::sync::Once::new();
-    if error.code() == "envelope-too-large" {
-        WARNED.call_once(|| {
-            tracing::warn!(
-                %error,
-                "the store refuses a response as too large, so retries will not get it: raise max_envelope_body_bytes \
-                 on every node"
-            );
-        });
-    }
+    WARNED.call_once(|| {
+        tracing::warn!(
+            "the store refuses a response as too large, so retries will not get it: raise max_envelope_body_bytes on every \
+             node"
+        );
+    });
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum lease of the store.
 const MAX_LEASE: Duration = Duration::from_secs(3_600);
 /// The shortest lease of the store.
-pub(crate) const SHORTEST_LEASE: Duration = Duration::from_millis(50);
+const SHORTEST_LEASE: Duration = Duration::from_millis(50);
 
 /// Runs `work` and extends the lease until it is done, but no longer than `until`. Work that exceeds this limit loses
 /// its key, like that of a failed process.
@@ -36,24 +36,19 @@ pub(crate) async fn extend_to(grant: &Grant, lease: Duration) {
     }
 }
 
-/// Tells the log and the store why an attempt has no outcome. The lease stays as it is, or is extended to `grace`: then the
-/// call is repeated as in `extend_to`, because no retry may run before.
-pub(crate) async fn report_cause(grant: &Grant, cause: &str, grace: Duration) {
+/// The only warning that has a key: an operator has to find its request.
+pub(super) fn warn_of_held_key(grant: &Grant, cause: &str) {
+    let (tenant, key) = (grant.tenant(), grant.key());
+    tracing::warn!(tenant, key, cause, "a request has no outcome, so its key will be held unless a response follows");
+}
+
+/// Tells the log and the store that the work has exceeded its limit. The lease stays as it is.
+async fn report_timeout(grant: &Grant) {
     if grant.holds {
-        let (tenant, key) = (grant.tenant(), grant.key());
-        tracing::warn!(
-            tenant,
-            key,
-            cause,
-            "a request has no outcome, so its key will be held unless a response follows"
-        );
+        warn_of_held_key(grant, "timeout");
     }
-    while !grant.remaining().is_zero() {
-        let lease = grant.remaining().max(grace).clamp(SHORTEST_LEASE, MAX_LEASE);
-        if grant.extend_with_cause(lease, cause).await.is_ok() || grant.remaining() >= grace {
-            return;
-        }
-        tokio::time::sleep(pause(grant, grant.remaining())).await;
+    if !grant.remaining().is_zero() {
+        let _lapses = grant.extend_with_cause(grant.remaining().clamp(SHORTEST_LEASE, MAX_LEASE), "timeout").await;
     }
 }
 
@@ -63,7 +58,7 @@ async fn keep_alive(grant: &Grant, until: Moment) -> ! {
         // Extends the lease when a third of it has passed, which leaves time for two more tries and a slow response.
         tokio::time::sleep(grant.remaining().saturating_sub(lease.mul_f64(2.0 / 3.0))).await;
         if Moment::now() >= until {
-            Box::pin(report_cause(grant, "timeout", Duration::ZERO)).await;
+            Box::pin(report_timeout(grant)).await;
             std::future::pending::<!>().await;
         }
         match grant.extend(lease).await {

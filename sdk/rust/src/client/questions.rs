@@ -32,9 +32,9 @@ pub(super) struct WatchedSend<'a> {
 /// Where a late send of this call may move. The send that is given up may still arrive, even after later calls.
 pub(super) fn reach_of_moves(call: &Call) -> Option<Reach> {
     match call {
-        Call::Complete(_) | Call::Release(_) | Call::Lookup(_) | Call::Keep(_) => Some(Reach::AnyRegion),
+        Call::End(_) | Call::Complete(_) | Call::Release(_) | Call::Lookup(_) | Call::Keep(_) => Some(Reach::AnyRegion),
         // Its key may be `local`. Two regions would both grant it, and report a conflict for a request that ran once.
-        Call::Reserve(_) => Some(Reach::OwnRegion),
+        Call::Reserve(_) | Call::Withdraw(_) => Some(Reach::OwnRegion),
         // A late copy would replace a newer checkpoint or lease, or claim the key again. A second verdict is refused.
         Call::Checkpoint(_) | Call::Extend(_) | Call::Claim(_) | Call::Resolve(_) => None,
         // The gate asks each node itself.

@@ -21,7 +21,6 @@ use super::load::Patience;
 use super::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
-use crate::proto::v1::session_call::Call;
 
 /// Limits of a queue, above which its oldest completions are dropped. They cover a failover of 5 s at 6,000 completions
 /// of 1 KiB a second. A client has two queues: the task's, and that of the completions since its last round.
@@ -59,7 +58,7 @@ struct Completion {
 }
 
 impl RecentCompletions {
-    /// Keeps an encoded `CompleteRequest` that was confirmed in this epoch.
+    /// Keeps an encoded `Complete` or `End` that was confirmed in this epoch.
     pub(super) fn keep(&self, request: Vec<u8>, epoch: v1::Epoch, expires_at_unix_ms: u64) {
         let confirmed = Moment::now();
         self.queue().push(Completion {
@@ -134,8 +133,8 @@ async fn repeat(node: &Node, mut completions: Vec<&mut Completion>, limit: Durat
 }
 
 async fn send(node: &Node, request: Bytes, limit: Duration) -> Result<(), SendError> {
-    let request = v1::CompleteRequest::decode(request).expect("this client has encoded the request");
-    node.call(Call::Complete(request), Patience::of(limit)).await.map(drop)
+    let call = v1::SessionCall::decode(request).ok().and_then(|message| message.call);
+    node.call(call.expect("this client has encoded the call"), Patience::of(limit)).await.map(drop)
 }
 
 impl Queue {

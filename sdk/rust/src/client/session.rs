@@ -118,13 +118,13 @@ enum Kind {
 impl Kind {
     fn of(call: &Call, is_new_request: bool) -> Self {
         match call {
-            Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Keep(_) => {
+            Call::End(_) | Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Keep(_) => {
                 Self::OfGrant
             }
             // The places of new calls may all be taken by Reserves that hang.
             Call::Peek(_) if !is_new_request => Self::OfGrant,
             Call::Reserve(reserve) if reserve.wait_ms.is_some() => Self::WaitsForAttempt,
-            Call::Reserve(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_) => Self::New,
+            Call::Reserve(_) | Call::Withdraw(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_) => Self::New,
         }
     }
 }
@@ -430,7 +430,7 @@ fn approximate_bytes(call: &v1::SessionCall) -> usize {
             Some(v1::resolve_request::Verdict::Executed(envelope)) => envelope_bytes(envelope),
             Some(v1::resolve_request::Verdict::NotExecuted(_)) | None => 0,
         },
-        Some(Call::Reserve(reserve) | Call::Peek(reserve)) => {
+        Some(Call::Reserve(reserve) | Call::Peek(reserve) | Call::Withdraw(reserve)) => {
             match reserve.fingerprint.as_ref().and_then(|print| print.kind.as_ref()) {
                 Some(v1::fingerprint::Kind::Request(request)) => {
                     request.body.len().saturating_add(headers_bytes(&request.headers))
@@ -438,6 +438,7 @@ fn approximate_bytes(call: &v1::SessionCall) -> usize {
                 Some(v1::fingerprint::Kind::Digest(_)) | None => 0,
             }
         }
+        Some(Call::End(end)) => prost::Message::encoded_len(&**end),
         Some(Call::Keep(keep)) => keep.delivery.as_ref().map_or(0, prost::Message::encoded_len),
         Some(Call::Checkpoint(checkpoint)) => checkpoint.checkpoint.as_ref().map_or(0, |data| data.data.len()),
         Some(Call::Release(_) | Call::Extend(_) | Call::Lookup(_) | Call::Claim(_)) | None => 0,

@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::HeaderMap;
 
 use super::error::{Certainty, Error};
 use super::grant::Grant;
@@ -48,7 +50,7 @@ impl Envelope {
         self
     }
 
-    pub(super) fn into_message(self) -> v1::Envelope {
+    pub(crate) fn into_message(self) -> v1::Envelope {
         let headers = self.headers.into_iter().map(|(name, value)| v1::Header { name, value }).collect();
         v1::Envelope { status: u32::from(self.status), headers, body: self.body }
     }
@@ -73,6 +75,8 @@ pub struct Reserve {
     pub(crate) is_new_request: bool,
     /// If the call fails, the gate decides whether its request runs.
     pub(crate) fails_open: bool,
+    /// Those of the request whose sender it describes. The store may ask for another digest of them.
+    pub(super) headers: Option<Arc<HeaderMap>>,
 }
 
 /// Omits the request, whose headers may have credentials.
@@ -91,7 +95,7 @@ impl Reserve {
     /// Creates a request for a tenant's key. Add a fingerprint with [`Reserve::digest`] or [`Reserve::request`].
     pub fn new(tenant: impl Into<String>, key: impl Into<String>) -> Self {
         let request = v1::ReserveRequest { tenant: tenant.into(), key: key.into(), ..v1::ReserveRequest::default() };
-        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false, fails_open: false }
+        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false, fails_open: false, headers: None }
     }
 
     /// Sets the fingerprint to a digest that the application computed, such as a SHA-256: 1 to 64 bytes.
@@ -184,10 +188,10 @@ impl Reserve {
         self
     }
 
-    /// Names the sender of the request. Unless the key is shared, it then belongs to that caller.
+    /// Describes the sender of a request with these headers. Unless the key is shared, it then belongs to that caller.
     #[cfg(feature = "tower")]
-    pub(crate) fn caller(mut self, digest: [u8; 16], is_shared: bool) -> Self {
-        (self.request.caller, self.request.shared) = (Bytes::copy_from_slice(&digest), is_shared);
+    pub(crate) fn sender(mut self, sender: v1::Sender, headers: Arc<HeaderMap>, is_shared: bool) -> Self {
+        (self.request.sender, self.request.shared, self.headers) = (Some(Box::new(sender)), is_shared, Some(headers));
         self
     }
 
@@ -306,7 +310,7 @@ pub struct Replay {
 
 impl Replay {
     /// `None` if the message has no envelope.
-    pub(super) fn from_message(replay: v1::Replay) -> Option<Self> {
+    pub(crate) fn from_message(replay: v1::Replay) -> Option<Self> {
         Some(Self {
             envelope: Envelope::from_message(replay.envelope?),
             completed_at_unix_ms: replay.completed_at_unix_ms,

@@ -21,7 +21,7 @@ use super::{Client, Inner, UpdateOutcome};
 use crate::proto::v1::reserve_response::Outcome;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
-use crate::proto::v1::{self, KeyState};
+use crate::proto::v1;
 
 /// As many as a client can have in flight: they may all fail together.
 const MAX_RESERVES: usize = 16_384;
@@ -151,9 +151,9 @@ async fn check_next(client: &Client) -> bool {
     let Some(mut failed) = withdrawals.queue().pop() else { return true };
     let found = check(client, &failed.reserve).await;
     match &found {
-        Ok(state) if *state != KeyState::Completed => failed.checks_left -= 1,
+        Ok(false) => failed.checks_left -= 1,
         Err(error) if error.retry_after().is_some() || codes::is_access_denied(error.code()) => {}
-        Ok(_) | Err(_) => return true,
+        Ok(true) | Err(_) => return true,
     }
     if failed.checks_left > 0 && Moment::now() < failed.until {
         withdrawals.queue().push(failed);
@@ -161,25 +161,12 @@ async fn check_next(client: &Client) -> bool {
     found.is_ok()
 }
 
-/// Returns the state in which it has found the key.
-async fn check(client: &Client, reserve: &[u8]) -> Result<KeyState, Error> {
+/// Returns whether the key is completed.
+async fn check(client: &Client, reserve: &[u8]) -> Result<bool, Error> {
     let reserve = v1::ReserveRequest::decode(reserve).expect("this client has encoded the request");
-    let (tenant, key) = (reserve.tenant.clone(), reserve.key.clone());
-    // Without the lookup, the resend would make a grant where there is none.
-    let state = client.lookup_here(&tenant, &key).await?.map_or(KeyState::Absent, |record| record.state());
-    if state == KeyState::Held {
-        let options = CallOptions::on(client.partition(&tenant, &key));
-        let answer = client.call(Call::Reserve(reserve), options).await?.response;
-        if let Answer::Reserve(v1::ReserveResponse { outcome: Some(Outcome::Granted(granted)), .. }) = answer {
-            client
-                .call(
-                    Call::Release(v1::ReleaseRequest { tenant, key, token: granted.token, ..Default::default() }),
-                    options,
-                )
-                .await?;
-        }
-    }
-    Ok(state)
+    let options = CallOptions::on(client.partition(&reserve.tenant, &reserve.key));
+    let answer = client.call(Call::Withdraw(reserve), options).await?.response;
+    Ok(matches!(answer, Answer::Withdraw(v1::WithdrawResponse { completed: true, .. })))
 }
 
 #[cfg(test)]

@@ -1,15 +1,10 @@
-//! The parts of gRPC over HTTP/2 that the layer interprets: which requests are calls, where a message ends, and what a
-//! call's status means for its key.
+//! The parts of gRPC over HTTP/2 that the layer interprets: which requests are calls, and where a message ends.
 
 use http::{HeaderMap, HeaderValue, header};
 use tonic::Code;
 
 /// The header or trailer with the status of a call.
 pub const STATUS: &str = "grpc-status";
-
-/// The header or trailer that says after how many milliseconds a call may be sent again (gRFC A6).
-#[cfg(feature = "tower")]
-pub(super) const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// Length of the prefix of every message, in bytes: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -30,19 +25,10 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_TYPE).is_some_and(is_call)
 }
 
-/// How the frames of a gRPC-Web body are written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WebFormat {
-    Binary,
-    /// In base64.
-    Text,
-}
-
-/// Returns the format, if these are the headers of a gRPC-Web call or of its response.
-pub(crate) fn web_format(headers: &HeaderMap) -> Option<WebFormat> {
-    let name = headers.get(header::CONTENT_TYPE)?.to_str().ok()?.split(['+', ';']).next()?.trim();
-    let formats = [("application/grpc-web", WebFormat::Binary), ("application/grpc-web-text", WebFormat::Text)];
-    formats.into_iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, format)| format)
+/// Returns true for the headers of a gRPC-Web call or of its response.
+pub(crate) fn is_grpc_web(headers: &HeaderMap) -> bool {
+    let name = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(['+', ';']).next());
+    name.is_some_and(|name| ["application/grpc-web", "application/grpc-web-text"].iter().any(|known| known.eq_ignore_ascii_case(name.trim())))
 }
 
 /// Returns the end of the first message in a partial body, prefix included; `None` if the message is incomplete.
@@ -58,43 +44,6 @@ pub fn first_message(body: &[u8]) -> Option<usize> {
 #[must_use]
 pub fn status(fields: &HeaderMap) -> Option<Code> {
     fields.get(STATUS).map(|value| Code::from_bytes(value.as_bytes()))
-}
-
-/// Returns true if the status in these headers or trailers is a refusal of Holdfast. A handler that passes one on has
-/// run: only its call of another service has not.
-#[cfg(feature = "tower")]
-pub(crate) fn is_passed_on_refusal(fields: &HeaderMap) -> bool {
-    use prost::Message as _;
-    use tonic_types::RpcStatusExt as _;
-    let details = super::single_header(fields, "grpc-status-details-bin").and_then(super::webhook::from_base64);
-    let status = details.and_then(|details| tonic_types::Status::decode(details.as_slice()).ok());
-    status.and_then(|status| status.get_details_error_info()).is_some_and(|info| info.domain == "holdfast")
-}
-
-/// Returns true if these headers or trailers say when to retry. `RetryInfo` does not count: a handler that returns the
-/// error of a provider copies that, after its effect.
-#[cfg(feature = "tower")]
-pub(super) fn invites_retry(fields: &HeaderMap) -> bool {
-    super::single_header(fields, PUSHBACK).is_some_and(|ms| ms.trim().parse::<u64>().is_ok())
-}
-
-/// The HTTP status that ends a key like this code.
-#[cfg(feature = "tower")]
-pub(super) const fn http_status(code: Code) -> u16 {
-    match code {
-        Code::Ok => 200,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
-        Code::Unauthenticated => 401,
-        Code::PermissionDenied => 403,
-        Code::NotFound => 404,
-        Code::AlreadyExists | Code::Aborted => 409,
-        // Servers refuse an unknown compression with it.
-        Code::Unimplemented => 415,
-        Code::ResourceExhausted => 429,
-        Code::Cancelled | Code::Unknown | Code::Internal | Code::DataLoss => 500,
-        Code::Unavailable => 503,
-        Code::DeadlineExceeded => 504,
-    }
 }
 
 #[cfg(test)]

@@ -106,6 +106,17 @@ impl KeySource {
         Ok(Self(Source::UnverifiedJson { receiver, members }))
     }
 
+    /// What the store is told about the sender of these requests.
+    #[cfg(feature = "tower")]
+    pub(crate) const fn work_kind(&self) -> crate::proto::v1::WorkKind {
+        use crate::proto::v1::WorkKind;
+        match self.0 {
+            Source::Webhook(_) => WorkKind::SignedWebhook,
+            Source::UnverifiedHeader { .. } | Source::UnverifiedJson { .. } => WorkKind::UnverifiedWebhook,
+            Source::Profile | Source::Header(_) | Source::Form(_) | Source::Json { .. } => WorkKind::Unspecified,
+        }
+    }
+
     /// Whether requests are deliveries of a webhook, which the layer or the application verifies.
     pub(crate) fn is_webhook(&self) -> bool {
         match self.0 {

@@ -98,24 +98,6 @@ impl Profile {
         }
     }
 
-    /// Returns true if the application's own 5xx responses are stored, unless the endpoint's rules say otherwise.
-    #[must_use]
-    pub const fn stores_failures(self) -> bool {
-        match self {
-            Self::Default | Self::Ietf | Self::Oasis => false,
-            Self::Stripe => true,
-        }
-    }
-
-    /// Returns true if a 402 is an outcome, and stored unless the endpoint's rules say otherwise. In other profiles it
-    /// requests a payment, and the client then sends the same key again.
-    #[must_use]
-    pub const fn stores_refused_payments(self) -> bool {
-        match self {
-            Self::Default | Self::Ietf | Self::Oasis => false,
-            Self::Stripe => true,
-        }
-    }
 }
 
 #[cfg(test)]

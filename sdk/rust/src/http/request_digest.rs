@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, Method};
 
-use super::caller::is_secret_header;
+use super::sender::is_secret_header;
 use super::storable::is_never_stored;
 use crate::fingerprint::{Request, Selection, fingerprint_v1, partial_fingerprint};
 

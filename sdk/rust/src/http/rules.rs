@@ -73,7 +73,6 @@ pub enum FailMode {
 }
 
 /// What happens when a grant's lease runs out. Weakest first.
-// The store's policy decides it; the rules repeat it, because failures of the application are treated the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(
     feature = "settings",
@@ -231,13 +230,13 @@ impl Rules {
         Self { profile, ..self }
     }
 
-    /// Sets where the key is read. For a webhook this also sets what later calls can change: only 2xx is stored, for 31
+    /// Sets where the key is read. For a webhook this also sets what later calls can change: a response is stored for 31
     /// days, and a request may have 1 MiB.
     #[must_use]
     pub fn with_key_source(mut self, key_source: KeySource) -> Self {
         if key_source.is_webhook() {
             self =
-                self.with_statuses(200..300).with_retention(WEBHOOK_RETENTION).with_max_request_bytes(MAX_BODY_BYTES);
+                self.with_retention(WEBHOOK_RETENTION).with_max_request_bytes(MAX_BODY_BYTES);
         }
         Self { key_source, ..self }
     }
@@ -291,7 +290,8 @@ impl Rules {
     }
 
     /// Sets what happens to a key whose execution ended with a 5xx or 408. [`OnFailure::Release`] states that such a
-    /// request has had no effect, so its retry runs without a flag. Default: under [`Severity::High`] the response is
+    /// request has had no effect, so its retry runs without a flag, unless the policy has chosen `hold`.
+    /// Default: under [`Severity::High`] the response is
     /// stored, under [`OnLapse::Hold`] the key is held, and under [`OnLapse::Regrant`] the retry runs at once, flagged.
     #[must_use]
     pub fn with_on_failure(self, on_failure: OnFailure) -> Self {
@@ -360,7 +360,8 @@ impl Rules {
         Self { fingerprint_headers: Some(names.collect()), ..self }
     }
 
-    /// Sets the statuses that are stored. Any other 4xx releases the key. Default: the table in docs/reference/endings.md.
+    /// Sets the statuses that are stored. Any other 4xx releases the key, unless the policy has chosen `hold`. Default: those
+    /// of the policy.
     #[must_use]
     pub fn with_statuses(self, statuses: impl IntoIterator<Item = u16>) -> Self {
         Self { statuses: Some(statuses.into_iter().collect()), ..self }

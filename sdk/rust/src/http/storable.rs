@@ -1,14 +1,7 @@
-//! Which statuses and headers of a response are stored by default, and which headers never are.
+//! Which headers of a response are stored by default, and which never are.
 
 /// In a list of stored headers, stands for all that can be stored, except [credentials](is_credential). It is the default.
 pub const ALL_HEADERS: &str = "*";
-
-/// Statuses that are not stored by default. After all but 408 the client sends the same key again, and the request has
-/// to run then: 307 and 308 redirect it, and the others refuse the form of the message, such as its compression. With 408,
-/// timeout middleware cuts a handler short, so it counts as a 5xx.
-///
-/// 301, 302 and 303 are stored: a client that follows them sends a GET, so they are the usual response to an executed form.
-pub const UNSTORED_STATUSES: &[u16] = &[307, 308, 407, 408, 411, 415, 417, 421, 425, 426, 428, 431];
 
 /// Response headers that belong to one connection, moment, caller or trace, and are never stored under their names. Only
 /// `set-cookie` can be chosen: the layer stores it in a form that hides it from other readers.

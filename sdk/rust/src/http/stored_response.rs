@@ -61,14 +61,14 @@ pub enum Stored {
     },
 }
 
-const TRAILER_PREFIX: &str = "holdfast-trailer-";
+/// Begins the name under which an envelope has a trailer.
+pub const TRAILER_PREFIX: &str = "holdfast-trailer-";
 const UNAVAILABLE: &str = "holdfast-replay-unavailable";
 const SHA256: &str = "holdfast-body-sha256";
-/// Marks a stored failure, whose work may have happened.
-const OUTCOME: &str = "holdfast-outcome";
+/// The header with which the store marks a failure whose work may have happened.
+pub const OUTCOME_MARK: (&str, &str) = ("holdfast-outcome", "unknown");
 /// The SHA-256 of a whole request body, of which the store has compared only the beginning.
-#[cfg(feature = "tower")]
-pub(crate) const REQUEST_SHA256: &str = "holdfast-request-sha256";
+pub const REQUEST_SHA256: &str = "holdfast-request-sha256";
 
 impl Unavailable {
     /// Returns the value of the header `Idempotency-Replay-Unavailable`.
@@ -80,7 +80,9 @@ impl Unavailable {
         }
     }
 
-    fn parse(text: &[u8]) -> Option<Self> {
+    /// The reverse of [`Unavailable::as_str`].
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Option<Self> {
         [Self::SizeExceeded, Self::Streaming].into_iter().find(|why| why.as_str().as_bytes() == text)
     }
 }
@@ -94,7 +96,7 @@ impl fmt::Display for Unavailable {
 /// Encodes a response: its status, the headers that the rules store, its body and the stored trailers.
 #[must_use]
 pub fn encode_response(response: &Response, rules: &Rules) -> Envelope {
-    let is_call = grpc::is_grpc(&response.headers) || grpc::web_format(&response.headers).is_some();
+    let is_call = grpc::is_grpc(&response.headers) || grpc::is_grpc_web(&response.headers);
     let kept = |name: &HeaderName, of_calls: &[&str]| {
         let name_is_kept = rules.stores_header(name) || (is_call && of_calls.contains(&name.as_str()));
         name_is_kept && !is_never_stored(name.as_str())
@@ -125,13 +127,7 @@ pub fn encode_outcome(status: StatusCode, why: Unavailable, sha256: Option<[u8; 
     envelope
 }
 
-/// Marks an envelope as that of a failure whose work may have happened.
-#[cfg(feature = "tower")]
-pub(crate) fn mark_unknown_outcome(envelope: Envelope) -> Envelope {
-    envelope.header(OUTCOME, "unknown")
-}
-
-/// Whether an envelope has the mark of [`mark_unknown_outcome`].
+/// Whether an envelope has the [`OUTCOME_MARK`].
 #[cfg(feature = "tower")]
 pub(crate) fn is_unknown_outcome(envelope: &Envelope) -> bool {
     envelope.headers.iter().any(|(name, value)| is_outcome_mark(name, value))
@@ -140,7 +136,7 @@ pub(crate) fn is_unknown_outcome(envelope: &Envelope) -> bool {
 /// Whether a header of an envelope marks it as that of a failure whose work may have happened.
 #[must_use]
 pub fn is_outcome_mark(name: &str, value: &[u8]) -> bool {
-    name == OUTCOME && value == b"unknown"
+    name == OUTCOME_MARK.0 && value == OUTCOME_MARK.1.as_bytes()
 }
 
 /// Decodes an envelope, and drops headers that are never stored, since other clients may have stored them. `None` if it

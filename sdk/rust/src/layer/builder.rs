@@ -41,6 +41,7 @@ impl Builder {
             client,
             tenant: Arc::new(|_| Some("default".to_owned())),
             scope: None,
+            caller: None,
             endpoint: Arc::new(|parts| endpoint_name(parts.method.as_str(), parts.uri.path())),
             rules: RulesSource::Application(Arc::new(move |_| Arc::clone(&rules))),
             has_named_endpoints: false,
@@ -83,6 +84,14 @@ impl Builder {
     /// request with a key and without a scope is refused (`tenant-missing`). It precedes [`Rules::with_scope_header`].
     pub fn scope_of(mut self, scope: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
         self.0.scope = Some(Arc::new(scope));
+        self
+    }
+
+    /// Names the authenticated caller of a request, so that its retry gets the response also with a renewed token or
+    /// session. Return `None` for an anonymous caller. It changes no key. Default: the headers and cookies of a retry have
+    /// to be those of the first request.
+    pub fn caller_of(mut self, caller: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
+        self.0.caller = Some(Arc::new(caller));
         self
     }
 

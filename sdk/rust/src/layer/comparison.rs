@@ -12,16 +12,13 @@ use sha2::Digest as _;
 use super::RulesSource;
 use super::memory_budget::MemoryShare;
 use super::service::Endpoint;
+use crate::client::codes::NOT_COMPARABLE;
 use crate::client::{Error, Reserve, ReserveResponse};
 use crate::http::{
-    Caller, ComparedBody, FailMode, KeyHeader, KeySource, OnLapse, Rules, describe, endpoint_name, is_secret_header,
-    request_digest,
+    ComparedBody, FailMode, KeyHeader, KeySource, OnLapse, Rules, describe, endpoint_name, is_secret_header,
+    request_digest, sender,
 };
-use crate::keys::IdempotencyKey;
 use crate::proto::v1::{self, WorkKind};
-
-/// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
-pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
 
 /// Bodies larger than this are digested on a blocking thread. At about 100 MB/s, this size takes half a millisecond.
 const INLINE_BYTES: usize = 64 * 1024;
@@ -66,7 +63,7 @@ pub struct CorrelationId(pub String);
 pub(super) struct ComparedRequest {
     method: Method,
     uri: Uri,
-    headers: HeaderMap,
+    headers: Arc<HeaderMap>,
     made_id: Option<CorrelationId>,
     body: Bytes,
     length: ComparedLength,
@@ -78,36 +75,24 @@ pub(super) struct ReserveInput {
     pub(super) tenant: String,
     pub(super) key: KeyHeader,
     pub(super) compared: ComparedRequest,
-    /// `None` for a webhook that the application verifies.
-    pub(super) caller: Option<Caller>,
+    /// The id of the authenticated caller.
+    pub(super) caller: Option<String>,
     /// The key belongs to no caller.
     is_shared: bool,
-    /// The key is one of the layer's own, and stands for no effect. If it were held, it would wait for an operator.
-    is_internal: bool,
     /// The memory share of the compared body, freed when the request has ended.
     pub(super) _taken: Option<MemoryShare>,
 }
 
 impl ReserveInput {
-    pub(super) fn new(tenant: String, key: KeyHeader, compared: ComparedRequest, rules: &Rules) -> Self {
-        let (source, ComparedRequest { uri, headers, .. }) = (rules.key_source(), &compared);
-        let caller = match source.is_webhook() {
-            true => source.as_webhook().map(|_| Caller::of_webhook(key.key.as_str(), uri, headers)),
-            false => Some(Caller::of_request(key.key.as_str(), uri, headers)),
-        };
+    pub(super) fn new(tenant: String, key: KeyHeader, compared: ComparedRequest, caller: Option<String>, rules: &Rules) -> Self {
         // The scope of a webhook is the name of its endpoint, and says nothing about the caller.
-        let is_shared = rules.has_shared_keys() || (key.key.is_scoped() && !source.is_webhook());
-        Self { tenant, key, compared, caller, is_shared, is_internal: false, _taken: None }
+        let is_shared = rules.has_shared_keys() || (key.key.is_scoped() && !rules.key_source().is_webhook());
+        Self { tenant, key, compared, caller, is_shared, _taken: None }
     }
 
-    /// The same request under a key of the layer's own.
-    pub(super) fn under_internal_key(&self, key: IdempotencyKey) -> Self {
-        let (tenant, key) = (self.tenant.clone(), KeyHeader { key, line: self.key.line.clone() });
-        Self { tenant, key, compared: self.compared.clone(), is_internal: true, _taken: None, ..*self }
-    }
-
-    pub(super) fn has_credentials(&self) -> bool {
-        self.caller.is_some_and(|caller| caller.has_credentials)
+    /// The path of the request, unless the store gets only digests.
+    pub(super) fn path_for_store(&self, endpoint: &Endpoint) -> &str {
+        if self.is_for_the_store(endpoint) { self.compared.path() } else { "" }
     }
 
     /// Reserves the key. If it was granted for a fingerprint that the store computed, for example of a request through
@@ -140,6 +125,10 @@ impl ReserveInput {
         };
         if endpoint.rules.key_source().is_webhook() {
             return client.reserve_with_details(as_delivery(call(), &endpoint.rules)).await;
+        }
+        let headers = &self.compared.headers;
+        if headers.len() > sender::MAX_FIELDS / 2 && sender::fields(headers).len() > sender::MAX_FIELDS {
+            return Err(Error::not_comparable());
         }
         let policy = self.policy_for_secrets(endpoint).await;
         let described =
@@ -198,10 +187,16 @@ impl ReserveInput {
         if let Some(id) = self.compared.correlation_id() {
             reserve = reserve.correlation_id(id);
         }
-        if let Some(caller) = self.caller {
-            reserve = reserve.caller(caller.digest, self.is_shared);
+        let ComparedRequest { uri, headers, .. } = &self.compared;
+        let sender = match endpoint.rules.key_source().work_kind() {
+            WorkKind::UnverifiedWebhook => None,
+            WorkKind::SignedWebhook => Some(sender::of_host(uri, headers)),
+            WorkKind::Unspecified | WorkKind::Job => Some(sender::of_request(self.key.key.as_str(), uri, headers, self.caller.as_deref())),
+        };
+        if let Some(sender) = sender {
+            reserve = reserve.sender(sender, Arc::clone(headers), self.is_shared);
         }
-        if self.is_internal || endpoint.rules.on_lapse() == OnLapse::Regrant {
+        if endpoint.rules.on_lapse() == OnLapse::Regrant {
             reserve = reserve.repeatable();
         }
         match endpoint.rules.lease() {
@@ -219,10 +214,10 @@ impl ComparedRequest {
             headers.append("auth-client-certificate", digest.clone());
         }
         let made_id = parts.extensions.get().cloned();
-        Self { made_id, method: parts.method.clone(), uri: parts.uri.clone(), headers, body, length }
+        Self { made_id, method: parts.method.clone(), uri: parts.uri.clone(), headers: Arc::new(headers), body, length }
     }
 
-    pub(super) const fn headers(&self) -> &HeaderMap {
+    pub(super) fn headers(&self) -> &HeaderMap {
         &self.headers
     }
 
@@ -271,7 +266,7 @@ impl ComparedRequest {
     /// The request as the store keeps it. `None` if it is too long, or its headers exceed a node's limits.
     fn delivery(&self, source: &KeySource) -> Option<v1::Request> {
         let ComparedBody::Whole(_) = self.body() else { return None };
-        let mut headers = self.headers.clone();
+        let mut headers = HeaderMap::clone(&self.headers);
         if let Some(Ok(authority)) = self.uri.authority().map(|authority| authority.as_str().try_into()) {
             headers.entry(http::header::HOST).or_insert(authority);
         }
@@ -307,8 +302,7 @@ impl ComparedRequest {
 
 /// Adds what the store knows of a webhook's delivery. Those of one event differ in times and counters, so only the id counts.
 fn as_delivery(reserve: Reserve, rules: &Rules) -> Reserve {
-    let is_signed = rules.key_source().as_webhook().is_some();
-    reserve.digest(vec![0; 32]).kind(if is_signed { WorkKind::SignedWebhook } else { WorkKind::UnverifiedWebhook })
+    reserve.digest(vec![0; 32]).kind(rules.key_source().work_kind())
 }
 
 /// Whether a credential is a signature, which is valid for one body only, and which the receiver needs again.

@@ -22,18 +22,24 @@ pub(super) fn add(envelope: Envelope, headers: &HeaderMap, rules: &Rules, reques
         return envelope;
     }
     let cookies = headers.get_all(SET_COOKIE).iter().map(|value| Bytes::copy_from_slice(value.as_bytes()));
-    cookies.fold(envelope.header(OWNER, owner(request)), |envelope, cookie| envelope.header(COOKIE, cookie))
+    cookies.fold(envelope.header(OWNER, named_owner(request).unwrap_or_else(|| owner(request))), |envelope, cookie| envelope.header(COOKIE, cookie))
 }
 
 /// Returns the stored cookies, if this request may have them.
 pub(super) fn replayed(endpoint: &Endpoint, request: &ReserveInput, envelope: &Envelope) -> Vec<HeaderValue> {
     let Some((_, stored_owner)) = envelope.headers.iter().find(|(name, _)| name == OWNER) else { return Vec::new() };
-    if *stored_owner != owner(request) {
+    if *stored_owner != owner(request) && named_owner(request).is_none_or(|own| *stored_owner != own) {
         endpoint.shared.warnings.withheld_cookies(&endpoint.name);
         return Vec::new();
     }
     let cookies = envelope.headers.iter().filter(|(name, _)| name == COOKIE);
     cookies.filter_map(|(_, value)| HeaderValue::from_bytes(value).ok()).collect()
+}
+
+/// Identifies a caller that the service has named, whose credentials may differ in a retry.
+fn named_owner(request: &ReserveInput) -> Option<String> {
+    let id = request.caller.as_ref().filter(|_| !request.key.key.is_scoped())?;
+    Some(hex::encode(Sha256::digest(format!("{}\ncaller\n{id}", request.key.key))))
 }
 
 /// Identifies the caller: by the scope in its key, or else by its credentials.

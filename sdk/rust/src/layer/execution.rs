@@ -60,8 +60,8 @@ impl ReceivedStatuses {
         !refused.contains(step)
     }
 
-    pub(super) fn contains(&self, status: u16) -> bool {
-        self.statuses.lock().unwrap_or_else(PoisonError::into_inner).contains(&status)
+    pub(super) fn statuses(&self) -> Vec<u32> {
+        self.statuses.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().map(u32::from).collect()
     }
 }
 

@@ -16,12 +16,12 @@ use tokio::sync::oneshot;
 use tower_service::Service;
 
 use super::body::{LayerBody, RequestProgress};
-use super::comparison::{NOT_COMPARABLE, ReserveInput};
+use super::comparison::ReserveInput;
 use super::completion::ExecutedRequest;
 use super::execution::CURRENT;
 use super::in_flight::RunningExecution;
 use super::service::{Endpoint, OVERLOAD_RETRY_MS};
-use super::{Execution, Verdict, cookies, redirect};
+use super::{Execution, Verdict, cookies};
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
@@ -70,14 +70,6 @@ where
     /// Reserves the key, executes the request if it is granted, records the outcome, and answers the caller.
     pub(super) async fn run(mut self, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
         let reserved = self.input.reserve_first(&self.endpoint, self.endpoint.rules.wait()).await;
-        let reserved = match redirect::is_of_another_request(&reserved) {
-            false => reserved,
-            true => match Box::pin(redirect::recall(&self.endpoint, &self.input)).await {
-                Ok(repeated) => repeated.map_or(reserved, Ok),
-                // The key is in use, so the request is not executed, even if its endpoint fails open.
-                Err(error) => return self.refuse(&refusal_of(&error), Some(&error), None, answer),
-            },
-        };
         let ReserveResponse { outcome, epoch, .. } = match reserved {
             Ok(response) => response,
             Err(error) => return self.handle_store_error(&error, answer).await,
@@ -187,6 +179,9 @@ where
     /// Handles a failed Reserve call: executes the request unprotected, or refuses it.
     async fn handle_store_error(mut self, error: &Error, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
         let refusal = refusal_of(error);
+        if refusal == Refusal::OtherCaller {
+            self.endpoint.shared.warnings.other_caller(&self.endpoint.name, error.message());
+        }
         let is_refused = !matches!(refusal, Refusal::StoreUnavailable { .. });
         if !is_refused && answer.is_closed() {
             return self.endpoint.report(Verdict::CallerGone, Some(error));
@@ -263,12 +258,10 @@ where
             unavailable,
             progress: passed,
             received,
-            may_have_executed: false,
-            grace: Duration::ZERO,
         };
         match result {
             Ok(Ok(response)) => {
-                if let Some((executed, late)) = executed.finish(response, answer).await {
+                if let Some(late) = executed.finish(response, answer).await {
                     // The caller already has its answer. If the late response reports another late one, that is
                     // ignored.
                     let (no_caller, _) = oneshot::channel::<CallerResult<R, S::Error>>();
@@ -363,7 +356,7 @@ pub(super) fn refusal_of(error: &Error) -> Refusal {
     if code == codes::OTHER_CALLER {
         return Refusal::OtherCaller;
     }
-    if code == NOT_COMPARABLE {
+    if code == codes::NOT_COMPARABLE {
         return Refusal::NotComparable;
     }
     if code == codes::CLIENT_OVERLOADED {

@@ -162,6 +162,11 @@ impl Endpoint {
         }
     }
 
+    /// The id of the authenticated caller.
+    pub(super) fn caller(&self, parts: &Parts) -> Option<String> {
+        self.shared.caller.as_ref().and_then(|caller_of| caller_of(parts)).filter(|id| !id.is_empty())
+    }
+
     /// Puts a key into its scope.
     fn scoped(&self, sent: KeyHeader, parts: &Parts) -> Result<KeyHeader, Refusal> {
         let Some(scope) = self.scope(parts) else { return Ok(sent) };
@@ -198,7 +203,7 @@ where
     };
     let counted = shared.reporter.as_ref().and_then(|to| CountedRequest::begin(to, &parts, method_is_protected));
     let (is_grpc, client_version) = (grpc::is_grpc(&parts.headers), rules.client_of(&parts.headers));
-    let is_protobuf = is_grpc || grpc::web_format(&parts.headers).is_some();
+    let is_protobuf = is_grpc || grpc::is_grpc_web(&parts.headers);
     let endpoint = Arc::new(Endpoint { shared, tenant, name, rules, is_grpc, is_protobuf, client_version, counted });
     let body = match endpoint.needs_body(method_is_protected) {
         false => RequestBody::Unread(body),
@@ -298,8 +303,8 @@ where
         },
     };
     let PreparedRequest { body, compared, memory: taken, unavailable, passed } = prepared;
+    let mut question = ReserveInput::new(tenant, key, compared, endpoint.caller(&parts), &endpoint.rules);
     let request = Request::from_parts(parts, body);
-    let mut question = ReserveInput::new(tenant, key, compared, &endpoint.rules);
     question._taken = Some(taken);
     let job =
         ProtectedRequest { endpoint: Arc::clone(&endpoint), input: question, inner, request, unavailable, passed };

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use http::request::Parts;
-use http::{Request, Response, StatusCode};
+use http::{Request, Response};
 use http_body::Body;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
@@ -16,27 +16,16 @@ use tower_service::Service;
 use super::Verdict;
 use super::body::{BodyCopy, BodyObserver, LayerBody};
 use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
+use super::completion::status_of;
+use super::ending::Ending;
 use super::protected_request::refusal_of;
 use super::service::{Endpoint, trace_context};
 use crate::client::clock::Moment;
-use crate::client::lease_keepalive::{extend_to, with_keepalive};
+use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Envelope, Grant, Outcome};
-use crate::http::{
-    Disposition, Ending, Grace, KeyHeader, Refusal, Reply, Status, TriedBefore, Unavailable, encode_outcome, grpc,
-};
+use crate::http::{KeyHeader, Refusal, Status, Unavailable, grpc};
 use crate::keys::{IdempotencyKey, OBSERVED_PREFIX};
 use crate::trace;
-
-/// Receives the disposition when the response has begun.
-type DispositionReceiver = oneshot::Receiver<ShadowDisposition>;
-
-/// What the head of a response implies for the key.
-#[derive(Clone, Copy, Debug)]
-struct ShadowDisposition {
-    disposition: Disposition,
-    /// How long the application may continue the work after it stopped waiting.
-    grace: Duration,
-}
 
 /// Executes a request, and reports what protection would have done.
 pub(super) async fn observe<S, B, R>(
@@ -52,15 +41,15 @@ where
 {
     let (parts, body) = request.into_parts();
     let mut body = endpoint.unprotected_body(&parts, body);
-    let (sender, disposition) = oneshot::channel();
+    let (sender, ending) = oneshot::channel();
     match seen {
         Err(refusal) => endpoint.report(Verdict::Refused(refusal.code()), None),
         Ok(key) => {
             let (watch, copied) = BodyObserver::copying(endpoint.rules.max_request_bytes());
-            let head = copy_head(&parts);
+            let head = (copy_head(&parts), endpoint.caller(&parts));
             let background = Arc::clone(&endpoint);
             let watching = async move {
-                let verdict = shadow_verdict(&background, key, head, copied, disposition).await;
+                let verdict = shadow_verdict(&background, key, head, copied, ending).await;
                 background.report(verdict, None);
             };
             if endpoint.shared.observed_tasks.spawn(trace::scope(trace_context(&parts), watching)) {
@@ -70,30 +59,17 @@ where
             }
         }
     }
-    let response = inner.call(Request::from_parts(parts, body)).await?;
-    let _unwatched = sender.send(shadow_disposition(&endpoint, &response));
-    Ok(response.map(LayerBody::unbuffered))
+    let (head, body) = inner.call(Request::from_parts(parts, body)).await?.into_parts();
+    let _unwatched = sender.send(ending_of(&endpoint, &head));
+    Ok(Response::from_parts(head, LayerBody::unbuffered(body)))
 }
 
-/// Returns the disposition that the key would have, by the same rules as for a protected request.
-fn shadow_disposition<R>(endpoint: &Endpoint, response: &Response<R>) -> ShadowDisposition {
-    let extensions = response.extensions();
-    let grace = extensions.get::<Grace>().map(|Grace(grace)| *grace).unwrap_or_default();
-    if let Some(disposition) = extensions.get::<Disposition>() {
-        return ShadowDisposition { disposition: *disposition, grace };
-    }
-    // The status of a call that does not fail at once is not available here; it counts by its HTTP status.
-    let reply = match endpoint.is_grpc && grpc::status(response.headers()).is_some() {
-        true => Reply::of_call(response.headers(), false),
-        false => Reply::of_response(response.status(), response.headers()),
-    };
-    let (disposition, grace) = match Ending::of(reply, true, &endpoint.rules) {
-        Ending::Stored | Ending::StoredFailure => (Disposition::Stored, Duration::ZERO),
-        Ending::Lapses => (Disposition::Lapses, Duration::ZERO),
-        _ if extensions.get::<TriedBefore>().is_some() => (Disposition::Lapses, grace),
-        Ending::Refused | Ending::Released | Ending::Failed => (Disposition::Released, Duration::ZERO),
-    };
-    ShadowDisposition { disposition, grace }
+/// The ending as far as the head of a response shows it.
+fn ending_of(endpoint: &Endpoint, head: &http::response::Parts) -> Ending {
+    let mut ending = Ending::new(&endpoint.rules, Moment::now().plus(endpoint.rules.work_limit())).stated(&head.extensions);
+    ending.set_response(Envelope::new(head.status.as_u16(), Bytes::new()), head, None);
+    Unavailable::SizeExceeded.as_str().clone_into(&mut ending.facts.unavailable);
+    ending
 }
 
 /// Copies the parts of a request that it is compared by.
@@ -107,9 +83,9 @@ fn copy_head(parts: &Parts) -> Parts {
 async fn shadow_verdict(
     endpoint: &Arc<Endpoint>,
     key: KeyHeader,
-    parts: Parts,
+    (parts, caller): (Parts, Option<String>),
     copied: oneshot::Receiver<BodyCopy>,
-    disposition: DispositionReceiver,
+    ending: oneshot::Receiver<Ending>,
 ) -> Verdict {
     let refused = |refusal: &Refusal| Verdict::Refused(refusal.code());
     let Some(tenant) = endpoint.tenant.clone() else { return refused(&Refusal::TenantMissing) };
@@ -118,13 +94,14 @@ async fn shadow_verdict(
     let length = if cut && !endpoint.is_grpc { ComparedLength::First } else { ComparedLength::Whole };
     let compared = ComparedRequest::new(&parts, body.slice(..first), length);
     let Some(observed) = shadow_key(&key) else { return Verdict::Unseen };
-    let question = ReserveInput::new(tenant, key, compared, &endpoint.rules).under_internal_key(observed);
+    let mut question = ReserveInput::new(tenant, key, compared, caller, &endpoint.rules);
+    question.key.key = observed;
     let outcome = match question.reserve(endpoint, Duration::ZERO).await {
         Ok(response) => response.outcome,
         Err(error) => return refused(&refusal_of(&error)),
     };
     match outcome {
-        Outcome::Granted(grant) => follow_grant(&grant, endpoint.rules.work_limit(), disposition).await,
+        Outcome::Granted(grant) => follow_grant(&grant, endpoint.rules.work_limit(), ending).await,
         Outcome::Replay(replay) => {
             endpoint.note_replay(&replay);
             Verdict::Answered(Status::Replayed)
@@ -141,29 +118,13 @@ async fn shadow_verdict(
 
 /// Handles the grant of the observed key like that of a protected request. If a call to the store fails, the grant
 /// lapses, which is harmless for this key.
-async fn follow_grant(grant: &Grant, work_limit: Duration, disposition: DispositionReceiver) -> Verdict {
+async fn follow_grant(grant: &Grant, work_limit: Duration, ending: oneshot::Receiver<Ending>) -> Verdict {
     if grant.start().is_err() {
         return Verdict::Unseen;
     }
     let until = Moment::now().plus(work_limit);
-    let Ok(ShadowDisposition { disposition, grace }) = with_keepalive(grant, until, disposition).await else {
-        return Verdict::Died;
-    };
-    match disposition {
-        Disposition::Stored => {
-            let outcome: Envelope = encode_outcome(StatusCode::OK, Unavailable::SizeExceeded, None);
-            let _lapses = grant.complete(outcome).await;
-            Verdict::Answered(Status::Executed)
-        }
-        Disposition::Released => {
-            let _lapses = grant.release().await;
-            Verdict::Answered(Status::Released)
-        }
-        Disposition::Lapses => {
-            extend_to(grant, grace.min(until.since(Moment::now()))).await;
-            Verdict::Answered(Status::Unknown)
-        }
-    }
+    let Ok(ending) = with_keepalive(grant, until, ending).await else { return Verdict::Died };
+    grant.end(&ending.facts, ending.grace()).await.map_or(Verdict::Unseen, |decided| Verdict::Answered(status_of(Some(&decided))))
 }
 
 /// Returns the key that represents an observed one. It contains a digest, so its length is valid, and no client uses it

@@ -1,11 +1,18 @@
-//! Warnings about setups that work for some programs, and give wrong results in others. A layer logs each once.
+//! Warnings about setups that work for some programs, and give wrong results in others. A layer logs most of them once.
 
-use std::sync::Once;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, Once, PoisonError};
+use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, SET_COOKIE, X_FRAME_OPTIONS};
 
+use crate::client::clock::Moment;
 use crate::http::{Admission, RequestHead, Rules, Stage};
+
+/// A stranger can cause any number of refusals, on any number of paths.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
+const MAX_REFUSING_ENDPOINTS: usize = 64;
 
 /// The warnings that a layer has logged.
 pub(super) struct Warnings {
@@ -14,6 +21,8 @@ pub(super) struct Warnings {
     unreadable_body: Once,
     unprotected_endpoint: Once,
     hidden_path: Once,
+    /// When a refusal as another caller's was logged, by endpoint.
+    other_callers: Mutex<BTreeMap<String, Moment>>,
 }
 
 impl Warnings {
@@ -24,6 +33,7 @@ impl Warnings {
             unreadable_body: Once::new(),
             unprotected_endpoint: Once::new(),
             hidden_path: Once::new(),
+            other_callers: Mutex::new(BTreeMap::new()),
         }
     }
 
@@ -84,6 +94,16 @@ impl Warnings {
                  request may run again: add the endpoint's name to that policy"
             );
         });
+    }
+
+    /// Tells the owner of the service what the store advises. The refused caller must not learn that.
+    pub(super) fn other_caller(&self, endpoint: &str, advice: &str) {
+        let (mut logged, now) = (self.other_callers.lock().unwrap_or_else(PoisonError::into_inner), Moment::now());
+        logged.retain(|_, at| now.since(*at) < REFUSAL_PERIOD);
+        if logged.len() < MAX_REFUSING_ENDPOINTS && !logged.contains_key(endpoint) {
+            logged.insert(endpoint.to_owned(), now);
+            tracing::warn!(endpoint, advice, "a request was refused as another caller's");
+        }
     }
 
     /// Reports a replay to a request that may be another caller's.

@@ -33,7 +33,7 @@ pub(super) fn is_open(status: StatusCode, headers: &HeaderMap) -> bool {
 }
 
 /// Every resend gets the same response.
-fn is_stored(headers: &HeaderMap) -> bool {
+pub(super) fn is_stored(headers: &HeaderMap) -> bool {
     single_header(headers, "idempotent-replayed") == Some("true")
         || single_header(headers, "idempotency-status") == Some("executed")
 }

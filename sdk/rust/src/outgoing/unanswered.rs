@@ -9,9 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 
-use super::{KEY, advice, lock};
+use super::{KEY, advice, identity, lock};
 use crate::client::clock::Moment;
-use crate::http::Caller;
 
 /// Calls that are remembered.
 const MAX_CALLS: usize = 256;
@@ -61,15 +60,14 @@ impl Unanswered {
 
     /// Covers the credentials, or one user's request would take over the key of another's.
     fn digest(&self, request: &Request<Bytes>) -> u64 {
-        let caller = Caller::of_request("", request.uri(), request.headers());
-        self.hasher.hash_one((request.method(), request.uri(), request.body(), caller.digest))
+        self.hasher.hash_one((request.method(), request.uri(), request.body(), identity::of(request.headers())))
     }
 }
 
 impl PendingCall<'_> {
     pub(super) fn end(mut self, status: StatusCode, headers: &HeaderMap) {
         // A refusal in front of the service says nothing about an earlier call.
-        let is_refused = matches!(status.as_u16(), 401 | 403 | 407 | 429);
+        let is_refused = matches!(status.as_u16(), 401 | 407 | 429) || (status == 403 && !advice::is_stored(headers));
         self.is_open = advice::is_open(status, headers) || (is_refused && self.since.is_some());
     }
 }

@@ -79,6 +79,10 @@ label! {
         Replay = "replay",
         /// The key was used for another request.
         Mismatch = "mismatch",
+        /// The key belongs to another caller.
+        OtherCaller = "other_caller",
+        /// The key has one digest for all credentials, and the client has to send that.
+        NeedsDigest = "needs_digest",
         /// Another attempt is in flight.
         InProgress = "in_progress",
         /// A lease expired, and the policy holds the key.
@@ -231,6 +235,8 @@ impl Method {
                 O::GrantedAgain,
                 O::Replay,
                 O::Mismatch,
+                O::OtherCaller,
+                O::NeedsDigest,
                 O::InProgress,
                 O::Unknown,
                 O::InDoubt,

@@ -26,6 +26,8 @@ pub(super) enum Rule {
 
 const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Reservations/Reserve", OnKey(v1::ReserveRequest::PERMISSION)),
+    ("/holdfast.v1.Reservations/End", OnKey(v1::EndRequest::PERMISSION)),
+    ("/holdfast.v1.Reservations/Withdraw", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Complete", OnKey(v1::CompleteRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Release", OnKey(v1::ReleaseRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Extend", OnKey(v1::ExtendRequest::PERMISSION)),
@@ -100,6 +102,8 @@ const TABLE: &[(&str, Rule)] = &[
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Public),
     ("/v1/session", Needs(FinishGrant)),
     ("/v1/reserve", OnKey(v1::ReserveRequest::PERMISSION)),
+    ("/v1/end", OnKey(v1::EndRequest::PERMISSION)),
+    ("/v1/withdraw", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/v1/complete", OnKey(v1::CompleteRequest::PERMISSION)),
     ("/v1/release", OnKey(v1::ReleaseRequest::PERMISSION)),
     ("/v1/extend", OnKey(v1::ExtendRequest::PERMISSION)),
@@ -165,6 +169,7 @@ macro_rules! key_requests {
 key_requests! {
     ReserveRequest needs UseKeys with client_version;
     LookupRequest needs UseKeys;
+    EndRequest needs FinishGrant;
     CompleteRequest needs FinishGrant;
     ReleaseRequest needs FinishGrant;
     ExtendRequest needs FinishGrant;
@@ -188,7 +193,8 @@ impl KeyRequest for v1::KeepRequest {
 impl<'a> From<&'a Call> for Attempt<'a> {
     fn from(call: &'a Call) -> Self {
         match call {
-            Call::Reserve(request) | Call::Peek(request) => request.attempt(),
+            Call::Reserve(request) | Call::Peek(request) | Call::Withdraw(request) => request.attempt(),
+            Call::End(request) => request.attempt(),
             Call::Lookup(request) => request.attempt(),
             Call::Complete(request) => request.attempt(),
             Call::Release(request) => request.attempt(),

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
+use super::endings::{EndAnswer, WithdrawAnswer};
 use super::responses::{
     CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeepAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer,
 };
@@ -29,6 +30,8 @@ use super::schemas;
     ),
     paths(
         super::reserve,
+        super::endings::end,
+        super::endings::withdraw,
         super::complete,
         super::release,
         super::extend,
@@ -56,7 +59,7 @@ use super::schemas;
         super::error_index,
         super::error_page,
     ),
-    components(schemas(ReserveAnswer, PeekAnswer, CompleteAnswer, ReleaseAnswer, ExtendAnswer, CheckpointAnswer, ClaimAnswer, KeepAnswer)),
+    components(schemas(ReserveAnswer, PeekAnswer, CompleteAnswer, ReleaseAnswer, ExtendAnswer, CheckpointAnswer, ClaimAnswer, KeepAnswer, EndAnswer, WithdrawAnswer)),
 )]
 struct Document;
 

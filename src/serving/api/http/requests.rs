@@ -18,6 +18,7 @@ use super::schemas::{
     Actor, Base64, CallerHex, CheckpointName, ClientVersion, EndpointName, FingerprintHex, Key, Method, NonceHex,
     Reason, RequestHeader, ResponseHeader, Tenant, Token, Unsigned,
 };
+use super::sender::Sender;
 use super::strict_json::{JsonObject, WholeNumber};
 use crate::serving::api::error::{ApiError, Code};
 
@@ -54,11 +55,13 @@ pub(super) struct ReserveRequest {
     /// The largest `position` of the key's partition that the caller has received. The response is no older.
     #[schema(value_type = Option<Unsigned>)]
     seen: Option<WholeNumber<u64>>,
-    /// A digest of the credentials and the host name of the request: 16 bytes in hex. The key then belongs to this
-    /// caller, and any other gets `other_caller`.
+    /// Who has sent the request. The key then belongs to this caller, and any other gets `other_caller`.
+    #[schema(value_type = Option<Sender>)]
+    sender: Option<JsonObject<Sender>>,
+    /// In place of `sender`: one digest of the credentials and the host name of the request, 16 bytes in hex.
     #[schema(value_type = Option<CallerHex>)]
     caller: Option<String>,
-    /// The key belongs to no caller, because it has a scope or all callers are one. `caller` then only finds a refusal.
+    /// The key belongs to no caller, because it has a scope or all callers are one. The sender then only finds its refusal.
     shared: Option<bool>,
     /// The work is safe to repeat: after an attempt without an outcome the key is granted again, flagged. It has no
     /// effect under the severity `critical`, or if the policy has `on_lapse = "hold"` written in it.
@@ -347,14 +350,20 @@ impl ReserveRequest {
             shared: self.shared.unwrap_or_default(),
             repeatable: self.repeatable.unwrap_or_default(),
             correlation_id: self.correlation_id.unwrap_or_default(),
-            kind: match self.kind {
-                None => v1::WorkKind::Unspecified,
-                Some(WorkKind::Job) => v1::WorkKind::Job,
-                Some(WorkKind::SignedWebhook) => v1::WorkKind::SignedWebhook,
-                Some(WorkKind::UnverifiedWebhook) => v1::WorkKind::UnverifiedWebhook,
-            }
-            .into(),
+            kind: WorkKind::into_message(self.kind),
+            sender: self.sender.map(|JsonObject(sender)| sender.into_message()).transpose()?,
             worker: self.worker.unwrap_or_default(),
+        })
+    }
+}
+
+impl WorkKind {
+    pub(super) fn into_message(kind: Option<Self>) -> i32 {
+        i32::from(match kind {
+            None => v1::WorkKind::Unspecified,
+            Some(Self::Job) => v1::WorkKind::Job,
+            Some(Self::SignedWebhook) => v1::WorkKind::SignedWebhook,
+            Some(Self::UnverifiedWebhook) => v1::WorkKind::UnverifiedWebhook,
         })
     }
 }
@@ -379,7 +388,7 @@ impl FingerprintedRequest {
 }
 
 impl Envelope {
-    fn into_message(self) -> Result<v1::Envelope, ApiError> {
+    pub(super) fn into_message(self) -> Result<v1::Envelope, ApiError> {
         Ok(v1::Envelope {
             status: self.status.0,
             headers: headers(self.headers, Code::EnvelopeInvalid, "envelope.headers")?,
@@ -483,11 +492,11 @@ fn caller(text: Option<&str>) -> Result<Bytes, ApiError> {
     text.map_or(Ok(Bytes::new()), |text| hex(text, Code::InputInvalid, "caller"))
 }
 
-fn number<T>(number: WholeNumber<T>) -> T {
+pub(super) fn number<T>(number: WholeNumber<T>) -> T {
     number.0
 }
 
-fn invalid_input(code: Code, field: &'static str, detail: String) -> ApiError {
+pub(super) fn invalid_input(code: Code, field: &'static str, detail: String) -> ApiError {
     ApiError::Input { code, field, detail }
 }
 
@@ -500,7 +509,7 @@ fn nonce(text: Option<&str>) -> Result<Bytes, ApiError> {
     }
 }
 
-fn headers(pairs: Vec<(String, String)>, code: Code, field: &'static str) -> Result<Vec<v1::Header>, ApiError> {
+pub(super) fn headers(pairs: Vec<(String, String)>, code: Code, field: &'static str) -> Result<Vec<v1::Header>, ApiError> {
     pairs
         .into_iter()
         .enumerate()
@@ -515,7 +524,7 @@ fn headers(pairs: Vec<(String, String)>, code: Code, field: &'static str) -> Res
 }
 
 /// Converts a text into bytes, one for each character. `None` if a character exceeds a byte.
-fn latin1(text: &str) -> Option<Bytes> {
+pub(super) fn latin1(text: &str) -> Option<Bytes> {
     if text.is_ascii() {
         return Some(Bytes::copy_from_slice(text.as_bytes()));
     }
@@ -529,7 +538,7 @@ fn base64(Decoded(bytes): Decoded, code: Code, field: &'static str) -> Result<By
     })
 }
 
-fn hex(text: &str, code: Code, field: &'static str) -> Result<Bytes, ApiError> {
+pub(super) fn hex(text: &str, code: Code, field: &'static str) -> Result<Bytes, ApiError> {
     let refuse = || invalid_input(code, field, format!("{field} is not hex: send two of 0-9 a-f A-F for each byte"));
     hex::decode(text).map(Bytes::from).map_err(|_| refuse())
 }

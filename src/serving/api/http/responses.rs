@@ -16,22 +16,19 @@ pub(super) enum ReserveAnswer {
     /// Execute the request.
     Granted(Granted),
     /// The request was executed before. Return the stored response.
-    Replay {
-        /// The stored response, byte for byte.
-        envelope: Envelope,
-        /// When it was recorded.
-        completed_at_unix_ms: u64,
-        /// When the record may be removed, at the earliest.
-        expires_at_unix_ms: u64,
-        /// The grant that it completed.
-        fencing: FencingToken,
-        /// The same as text, `<epoch>.<sequence>`, for languages whose numbers have less than 64 bits.
-        fencing_token: String,
-    },
+    Replay(Replay),
     /// The key was used for another request.
     Mismatch,
     /// The key belongs to another caller, whose request may have been executed.
-    OtherCaller,
+    OtherCaller {
+        /// For the log of the service, and never for its caller: which headers or cookies differ, and how to mend that.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        advice: Option<String>,
+        /// The store cannot tell yet, because the key has one digest for all credentials, as until version 17 of the cluster.
+        /// Send the Reserve again, with the `joint_digest` of these fields.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        digest_fields: Option<Vec<String>>,
+    },
     /// Another attempt is in flight.
     InProgress {
         /// Retry after this time, in milliseconds.
@@ -77,18 +74,7 @@ pub(super) enum ReserveAnswer {
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub(super) enum PeekAnswer {
     /// The request was executed before. Return the stored response.
-    Replay {
-        /// The stored response, byte for byte.
-        envelope: Envelope,
-        /// When it was recorded.
-        completed_at_unix_ms: u64,
-        /// When the record may be removed, at the earliest.
-        expires_at_unix_ms: u64,
-        /// The grant that it completed.
-        fencing: FencingToken,
-        /// The same as text.
-        fencing_token: String,
-    },
+    Replay(Replay),
     /// The key is completed, with another request.
     Mismatch,
     /// The key is completed, and belongs to another caller.
@@ -104,6 +90,21 @@ pub(super) enum PeekAnswer {
         /// The key has a record.
         released: bool,
     },
+}
+
+/// The response of an earlier execution.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Replay {
+    /// The stored response, byte for byte.
+    envelope: Envelope,
+    /// When it was recorded.
+    completed_at_unix_ms: u64,
+    /// When the record may be removed, at the earliest.
+    expires_at_unix_ms: u64,
+    /// The grant that it completed.
+    fencing: FencingToken,
+    /// The same as text, `<epoch>.<sequence>`, for languages whose numbers have less than 64 bits.
+    fencing_token: String,
 }
 
 /// The permission to execute.
@@ -354,7 +355,7 @@ pub(super) struct KeyAnswer {
     /// As in Reserve. Absent once the key has a response.
     #[serde(skip_serializing_if = "Option::is_none")]
     correlation_id: Option<String>,
-    /// Present if an operator may correct the outcome, because it is a stored failure or a verdict.
+    /// Present if an operator may correct the outcome, because it is an error or a verdict.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u32>,
     /// The delivery that is kept for the event of a webhook.
@@ -363,6 +364,9 @@ pub(super) struct KeyAnswer {
     /// Present and true if the event's sender has got a 2xx, and will not deliver it again.
     #[serde(skip_serializing_if = "Option::is_none")]
     acknowledged: Option<bool>,
+    /// Why the last request that was refused as another caller's differed, and how to mend that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    other_caller: Option<String>,
 }
 
 /// The delivery of a webhook. All members are empty if it was erased.

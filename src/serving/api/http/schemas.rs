@@ -47,6 +47,14 @@ fn header_schema(is_request: bool) -> RefOr<Schema> {
     ArrayBuilder::new().prefix_items(pair).items(ArrayItems::False).min_items(Some(2)).build().into()
 }
 
+/// `[name, digest]`.
+fn field_schema() -> RefOr<Schema> {
+    let most = limits::MAX_FIELD_NAME_BYTES;
+    let pair = [string_schema(&format!("^[!-~]{{1,{most}}}$"), 1, most), string_schema("^[0-9A-Fa-f]{16}$", 16, 16)];
+    let pair = pair.map(|text| Schema::Object(text.build()));
+    ArrayBuilder::new().prefix_items(pair).items(ArrayItems::False).min_items(Some(2)).build().into()
+}
+
 /// Any `u64` from `least` on, which exceeds the format `int64`.
 fn unsigned_schema(least: u64) -> Object {
     ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(least)).maximum(Some(u64::MAX)).build()
@@ -79,6 +87,11 @@ shape!(ClientVersion, string_schema("^[!-~]*$", 0, limits::MAX_CLIENT_VERSION_BY
 shape!(FingerprintHex, string_schema("^([0-9A-Fa-f]{2})+$", 2, 2 * limits::MAX_FINGERPRINT_BYTES).build());
 shape!(NonceHex, string_schema("^([0-9A-Fa-f]{2})+$", 2, 2 * limits::MAX_NONCE_BYTES).build());
 shape!(CallerHex, string_schema("^[0-9A-Fa-f]{32}$", 32, 32).build());
+shape!(FieldHex, string_schema("^[0-9A-Fa-f]{16}$", 16, 16).build());
+shape!(JointHex, string_schema("^[0-9A-Fa-f]{24}$", 24, 24).build());
+shape!(Sha256Hex, string_schema("^([0-9A-Fa-f]{2})*$", 0, 0).build());
+shape!(Host, string_schema("^[\\u0000-\\u00ff]*$", 0, limits::MAX_HOST_BYTES).build());
+shape!(SenderField, field_schema());
 shape!(Method, string_schema("^[!#$%&'*+.^_`|~0-9A-Za-z-]+$", 1, limits::MAX_ENDPOINT_BYTES).build());
 shape!(Base64, string_schema(BASE64_PATTERN, 0, 0).content_encoding("base64").build());
 shape!(

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::endings::{EndAnswer, EndRequest, WithdrawAnswer};
 use super::responses::{
     CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeepAnswer, KeyAnswer, PeekAnswer, ReleaseAnswer,
     ReserveAnswer, ResolveAnswer,
@@ -71,6 +72,8 @@ struct Headers {
 #[serde(untagged)]
 enum AnswerBody {
     Reserve(ReserveAnswer),
+    End(EndAnswer),
+    Withdraw(WithdrawAnswer),
     Complete(CompleteAnswer),
     Release(ReleaseAnswer),
     Extend(ExtendAnswer),
@@ -106,6 +109,8 @@ impl AnswerLine {
         use AnswerBody as Body;
         let (body, epoch) = match answer {
             Answer::Reserve(of) => (of.outcome.and_then(ReserveAnswer::from_outcome).map(Body::Reserve), of.epoch),
+            Answer::End(of) => (of.outcome.and_then(EndAnswer::from_outcome).map(Body::End), of.epoch),
+            Answer::Withdraw(of) => (Some(Body::Withdraw(WithdrawAnswer { completed: of.completed })), of.epoch),
             Answer::Complete(of) => (of.outcome.and_then(CompleteAnswer::from_outcome).map(Body::Complete), of.epoch),
             Answer::Release(of) => (of.outcome.and_then(ReleaseAnswer::from_outcome).map(Body::Release), of.epoch),
             Answer::Extend(of) => (of.outcome.and_then(ExtendAnswer::from_outcome).map(Body::Extend), of.epoch),
@@ -146,6 +151,8 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
     }
     Ok(match method {
         "reserve" => Call::Reserve(call::<requests::ReserveRequest>(body)?.into_message()?),
+        "end" => Call::End(Box::new(call::<EndRequest>(body)?.into_message()?)),
+        "withdraw" => Call::Withdraw(call::<requests::ReserveRequest>(body)?.into_message()?),
         "complete" => Call::Complete(call::<requests::CompleteRequest>(body)?.into_message()?),
         "release" => Call::Release(call::<requests::ReleaseRequest>(body)?.into_message()?),
         "extend" => Call::Extend(call::<requests::ExtendRequest>(body)?.into_message()),
@@ -160,7 +167,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
         ),
         _ => {
             let detail =
-                "the methods are reserve, complete, release, extend, checkpoint, keep, claim, resolve, lookup and peek";
+                "the methods are reserve, end, withdraw, complete, release, extend, checkpoint, keep, claim, resolve, lookup and peek";
             return Err(ApiError::Input { code: Code::InputInvalid, field: "method", detail: detail.to_owned() });
         }
     })

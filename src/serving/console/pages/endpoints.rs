@@ -187,7 +187,7 @@ fn promise(contract: &Contract) -> [(&'static str, Html); 8] {
             @if !filter.members.is_empty() { ", without the members that the policy omits" }
         }
         ", for " (duration(contract.retention_ms))
-        @if let Some(statuses) = contract.own_statuses() { ", with status " (listed(statuses)) }
+        @if let Some(statuses) = contract.statuses.stored_unless_default() { ", with status " (listed(&statuses)) }
     };
     [
         ("Severity", cell(contract.severity.as_str())),

@@ -5,7 +5,7 @@ use holdfast_client::proto::v1;
 
 use super::{
     Checkpoint, CheckpointAnswer, ClaimAnswer, Claimed, CompleteAnswer, Delivery, Envelope, Epoch, Event, ExtendAnswer,
-    FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, PeekAnswer, Recorded, ReleaseAnswer, ReserveAnswer,
+    FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, PeekAnswer, Recorded, ReleaseAnswer, Replay, ReserveAnswer,
     ResolveAnswer, StatusAnswer, TopologyAnswer, TopologyNode,
 };
 use crate::base::ids::RecordKey;
@@ -21,15 +21,12 @@ impl ReserveAnswer {
         use v1::reserve_response::Outcome;
         Some(match outcome {
             Outcome::Granted(grant) => Self::Granted(granted(grant)?),
-            Outcome::Replay(replay) => Self::Replay {
-                envelope: envelope(replay.envelope?)?,
-                completed_at_unix_ms: replay.completed_at_unix_ms,
-                expires_at_unix_ms: replay.expires_at_unix_ms,
-                fencing: fencing(replay.fencing?),
-                fencing_token: fencing_text(replay.fencing?),
-            },
+            Outcome::Replay(stored) => Self::Replay(replay(stored)?),
             Outcome::Mismatch(_) => Self::Mismatch,
-            Outcome::OtherCaller(_) => Self::OtherCaller,
+            Outcome::OtherCaller(v1::OtherCaller { advice, digest_fields }) => Self::OtherCaller {
+                advice: (!advice.is_empty()).then_some(advice),
+                digest_fields: (!digest_fields.is_empty()).then_some(digest_fields),
+            },
             Outcome::InProgress(in_progress) => Self::InProgress { retry_after_ms: in_progress.retry_after_ms },
             Outcome::OutcomeUnknown(unknown) => {
                 Self::OutcomeUnknown { attempt: unknown.attempt, checkpoint: unknown.checkpoint.map(checkpoint) }
@@ -44,17 +41,21 @@ impl ReserveAnswer {
     }
 }
 
+pub(in crate::serving::api::http) fn replay(replay: v1::Replay) -> Option<Replay> {
+    Some(Replay {
+        envelope: envelope(replay.envelope?)?,
+        completed_at_unix_ms: replay.completed_at_unix_ms,
+        expires_at_unix_ms: replay.expires_at_unix_ms,
+        fencing: fencing(replay.fencing?),
+        fencing_token: fencing_text(replay.fencing?),
+    })
+}
+
 impl PeekAnswer {
     pub(in crate::serving::api::http) fn from_outcome(outcome: v1::peek_response::Outcome) -> Option<Self> {
         use v1::peek_response::Outcome;
         Some(match outcome {
-            Outcome::Replay(replay) => Self::Replay {
-                envelope: envelope(replay.envelope?)?,
-                completed_at_unix_ms: replay.completed_at_unix_ms,
-                expires_at_unix_ms: replay.expires_at_unix_ms,
-                fencing: fencing(replay.fencing?),
-                fencing_token: fencing_text(replay.fencing?),
-            },
+            Outcome::Replay(stored) => Self::Replay(replay(stored)?),
             Outcome::Mismatch(_) => Self::Mismatch,
             Outcome::OtherCaller(_) => Self::OtherCaller,
             Outcome::InUse(_) => Self::InUse,
@@ -161,6 +162,7 @@ impl KeyAnswer {
             revision: record.revision,
             delivery: record.delivery.map(|kept| delivery(*kept)),
             acknowledged: record.acknowledged.then_some(true),
+            other_caller: (!record.other_caller.is_empty()).then_some(record.other_caller),
         })
     }
 }
