@@ -3,140 +3,156 @@ package holdfast
 import (
 	"cmp"
 	"crypto/sha256"
+	"iter"
 	"net/http"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
 )
 
 const (
-	credentialsBytes, hostBytes = 12, 4
-	// Callers choose the names of headers, so only this many kinds are remembered.
-	maxKnownHeaders = 1024
+	fieldDigestBytes, jointDigestBytes = 8, 12
+	// Limits of the store for a sender.
+	maxHostBytes, maxFieldNameBytes, maxFields = 255, 128, 256
+	// Beyond this number all cookies of a request are one field.
+	maxNamedCookies = 128
+
+	cookiePrefix = "cookie:"
 )
 
-// headerKind says whether a request header tells callers apart. sdk/conformance/vectors/callers.json has examples.
-type headerKind int
+// field is a line of a header, or a cookie. sdk/conformance/vectors/callers.json has examples.
+type field struct{ name, value string }
 
-const (
-	neutralHeader  headerKind = iota // It may differ between the attempts of one caller.
-	identityHeader                   // It names the caller, or is unknown and so may.
-	secretHeader                     // Like identityHeader, and its value is not sent to the store.
-)
-
-var (
-	neutralPrefixes = strings.Fields("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-")
-	secretWords     = strings.Fields(`assertion cookie credential credentials hmac jwt login oidc pass passcode password payment
-		pin secret session sessionid sig signature`)
-	identityWords = strings.Fields(`account cert clientcert consumer customer email groups identity mtls org organization
-		principal subject tenant uid user userid username`)
-	neutralWords = strings.Fields(`accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront
-		connection content correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge encoding
-		envoy expect fastly fly forwarded geo grpc heroku host http2 if instana invocation ip keep kong language locale max
-		newrelic nonce origin original path port pragma prefer priority proto protocol proxy purpose queue range referer region
-		request requested requestid retries retry rndr save scheme sentry span stainless sw8 te telemetry time timeout timestamp
-		trace traceid traceparent tracestate trailer transfer upgrade uri url varnish version via`)
-	// Scripts and balancers change the cookies with these prefixes between a request and its retry.
-	analyticsCookies = strings.Fields(`AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid=
-		_clck= _clsk= _dd_s= _fbc= _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses.
-		_ttp= _uetsid= _uetvid= ajs_ hubspotutk= ph_phc_`)
-
-	knownKinds     sync.Map
-	knownKindCount atomic.Int32
-)
-
-// callerDigest identifies who has sent a request, without its credentials leaving the service.
-func callerDigest(key, host, credentials string) []byte {
-	digest := sha256.Sum256([]byte("holdfast caller v1\x00" + key + credentials))
-	ofHost := sha256.Sum256([]byte(host))
-	return append(digest[:credentialsBytes], ofHost[:hostBytes]...)
+// senderOf describes who has sent a request, without its credentials leaving the service. caller is empty for an
+// anonymous one.
+func senderOf(key, host, caller string, fields []field) *pb.Sender {
+	sender := &pb.Sender{Host: []byte(host)}
+	for name, value := range joined(fields) {
+		sender.Fields = append(sender.Fields, &pb.SenderField{Name: name, Digest: fieldDigest(key, name, value)})
+	}
+	if caller != "" {
+		sender.Caller = fieldDigest(key, ":caller", caller)
+	}
+	return sender
 }
 
-// hostNameOf returns "" for an IP address and for localhost, which name an instance and not a service.
-func hostNameOf(header http.Header) string {
-	forwarded, _, _ := strings.Cut(header.Get("X-Forwarded-Host"), ",")
-	host, _, _ := strings.Cut(cmp.Or(strings.TrimSpace(forwarded), header.Get("Host")), ":")
-	host = strings.TrimSuffix(strings.ToLower(host), ".")
-	if strings.HasPrefix(host, "[") || host == "localhost" || strings.Trim(host, "0123456789.") == "" {
-		return ""
-	}
-	return host
+func fieldDigest(key, name, value string) []byte {
+	digest := sha256.Sum256([]byte("holdfast caller v2\x00" + key + "\x00" + name + "\x00" + value))
+	return digest[:fieldDigestBytes]
 }
 
-// credentialsOf returns the headers that tell callers apart, in the form of [callerDigest], or "" if there are none.
-func credentialsOf(header http.Header) string {
-	var written []string
-	for name := range header {
-		if kindOf(name) != neutralHeader {
-			written = append(written, name)
+// jointDigest is the one digest of the named fields that a key has until version 17 of its cluster.
+func jointDigest(key string, fields []field, names []string) []byte {
+	var listed []field
+	for _, f := range fields {
+		if slices.Contains(names, f.name) {
+			if strings.HasPrefix(f.name, cookiePrefix) {
+				f.name = "cookie"
+			}
+			listed = append(listed, f)
 		}
 	}
-	slices.SortFunc(written, func(a, b string) int {
-		return cmp.Or(strings.Compare(plainName(a), plainName(b)), strings.Compare(a, b))
-	})
-	var text strings.Builder
-	for len(written) > 0 {
-		name := plainName(written[0])
-		var values []string
-		for ; len(written) > 0 && plainName(written[0]) == name; written = written[1:] {
-			values = append(values, header[written[0]]...)
-		}
-		if value := credentialValue(name, values); value != "" {
-			text.WriteString("\x00" + name + ":" + value)
-		}
+	sortFields(listed)
+	text := "holdfast caller v1\x00" + key
+	for name, value := range joined(listed) {
+		text += "\x00" + name + ":" + value
 	}
-	return text.String()
+	digest := sha256.Sum256([]byte(text))
+	return digest[:jointDigestBytes]
 }
 
-func credentialValue(name string, values []string) string {
-	if name != "cookie" {
-		return strings.Join(slices.DeleteFunc(values, func(value string) bool { return value == "" }), ", ")
+func hostOf(header http.Header) string {
+	host := strings.Trim(header.Get("Host"), " \t")
+	for forwarded := range strings.SplitSeq(strings.Join(header["X-Forwarded-Host"], ","), ",") {
+		if forwarded = strings.Trim(forwarded, " \t"); forwarded != "" {
+			host = forwarded
+			break
+		}
 	}
+	return host[:min(len(host), maxHostBytes)]
+}
+
+// fieldsOf returns the headers and cookies that may identify a caller, in the order of [sortFields].
+func fieldsOf(header http.Header) []field {
+	var names []string
+	for written := range header {
+		if !nameOf(written).isOmitted {
+			names = append(names, written)
+		}
+	}
+	// Two spellings may have one name, and the order of a map would change their digest.
+	slices.Sort(names)
+	var fields []field
 	var cookies []string
-	for cookie := range strings.SplitSeq(strings.Join(values, ";"), ";") {
-		if cookie = strings.Trim(cookie, " \t"); cookie != "" && !hasAnyPrefix(cookie, analyticsCookies) {
-			cookies = append(cookies, cookie)
+	for _, written := range names {
+		name := nameOf(written).field
+		for _, value := range header[written] {
+			if name == "cookie" {
+				cookies = append(cookies, value)
+			} else if value != "" {
+				fields = append(fields, field{name, value})
+			}
 		}
 	}
-	slices.Sort(cookies)
-	return strings.Join(cookies, "; ")
+	fields = append(fields, cookieFields(strings.Join(cookies, ";"))...)
+	sortFields(fields)
+	return fields
 }
 
-func kindOf(name string) headerKind {
-	if kind, ok := knownKinds.Load(name); ok {
-		return kind.(headerKind)
+func cookieFields(line string) (fields []field) {
+	for cookie := range strings.SplitSeq(line, ";") {
+		if cookie = strings.Trim(cookie, " \t"); cookie != "" {
+			name := cookie[:max(strings.IndexByte(cookie, '='), 0)]
+			fields = append(fields, field{fieldName(cookiePrefix + name), cookie})
+		}
 	}
-	kind := findKind(plainName(name))
-	if len(name) <= maxNameBytes && knownKindCount.Load() < maxKnownHeaders {
-		knownKindCount.Add(1)
-		knownKinds.Store(strings.Clone(name), kind)
+	if len(fields) > maxNamedCookies {
+		for i := range fields {
+			fields[i].name = cookiePrefix
+		}
 	}
-	return kind
+	return fields
 }
 
-func findKind(name string) headerKind {
-	words := strings.Split(name, "-")
-	hasOneOf := func(list []string) bool {
-		return slices.ContainsFunc(words, func(word string) bool { return slices.Contains(list, word) })
-	}
-	namesSecret := func(word string) bool {
-		return strings.HasPrefix(word, "auth") || strings.HasSuffix(word, "token") || strings.HasSuffix(word, "key")
-	}
-	switch {
-	case strings.HasSuffix(name, "user-agent") || hasAnyPrefix(strings.TrimPrefix(name, "x-"), neutralPrefixes):
-		return neutralHeader
-	case slices.ContainsFunc(words, namesSecret) || hasOneOf(secretWords):
-		return secretHeader
-	case hasOneOf(identityWords) || !hasOneOf(neutralWords):
-		return identityHeader
-	default:
-		return neutralHeader
+// sortFields sorts by name. The lines of a header keep their order, and cookies are sorted by their text.
+func sortFields(fields []field) {
+	slices.SortStableFunc(fields, func(a, b field) int {
+		if isCookie(a.name) {
+			return cmp.Or(strings.Compare(a.name, b.name), strings.Compare(a.value, b.value))
+		}
+		return strings.Compare(a.name, b.name)
+	})
+}
+
+// joined yields each name of sorted fields once, with all its values.
+func joined(fields []field) iter.Seq2[string, string] {
+	return func(yield func(name, value string) bool) {
+		for rest := fields; len(rest) > 0; {
+			name, separator := rest[0].name, ", "
+			if isCookie(name) {
+				separator = "; "
+			}
+			var values []string
+			for ; len(rest) > 0 && rest[0].name == name; rest = rest[1:] {
+				values = append(values, rest[0].value)
+			}
+			if !yield(name, strings.Join(values, separator)) {
+				return
+			}
+		}
 	}
 }
 
-func plainName(name string) string { return strings.ReplaceAll(strings.ToLower(name), "_", "-") }
+func isCookie(name string) bool { return name == "cookie" || strings.HasPrefix(name, cookiePrefix) }
 
-func hasAnyPrefix(text string, prefixes []string) bool {
-	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(text, prefix) })
+// fieldName makes a name one that the store accepts.
+func fieldName(name string) string {
+	visible := []byte(name[:min(len(name), maxFieldNameBytes)])
+	for i, b := range visible {
+		if b <= ' ' || b > '~' {
+			visible[i] = '?'
+		}
+	}
+	return string(visible)
 }

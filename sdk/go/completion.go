@@ -9,15 +9,12 @@ import (
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/retry"
-	"holdfast.invalid/holdfast/internal/running"
 )
 
 const (
 	// An outcome is retried for this time. The long pause applies while the retry budget is used up.
 	completionLimit                      = 5 * time.Minute
 	completionPause, longCompletionPause = 250 * time.Millisecond, 5 * time.Second
-	// A record keeps 64 lapsed attempts, and is not granted after more. Those up to this one flag every later grant.
-	maxLapsedFailures = 32
 )
 
 // Verdict says what happened to a request. The constants are the values of the header Idempotency-Status.
@@ -26,7 +23,7 @@ type Verdict string
 const (
 	Executed    Verdict = "executed"    // Executed now, and the outcome is stored.
 	Replayed    Verdict = "replayed"    // The response is that of another attempt.
-	Released    Verdict = "released"    // A retry is executed; after a 401, 402 or 403, only with other credentials.
+	Released    Verdict = "released"    // A retry is executed. After a refusal of its credentials it needs other ones.
 	Unknown     Verdict = "unknown"     // The response is not stored. The lease expires, and the policy decides.
 	Unrecorded  Verdict = "unrecorded"  // Executed now, but the store has not confirmed this outcome.
 	Kept        Verdict = "kept"        // Not executed: the store has the event of a held webhook, and its sender may stop.
@@ -41,39 +38,32 @@ type Result struct {
 
 // completion is the result of reporting an outcome.
 type completion struct {
+	verdict     Verdict
 	err         error
 	expires     time.Time
 	unavailable string     // Why retries do not get the body, if they do not.
 	isFailure   bool       // The work may have happened.
-	ofRefusal   Verdict    // Set if the response is kept for one caller only.
+	isUnsettled bool       // The key is left to its lease.
 	first       *pb.Replay // The response of another attempt, if that was recorded first.
 }
 
-func completionOf(envelope *pb.Envelope, err error) completion {
-	return completion{err: err, unavailable: valueOf(envelope, unavailableHeader), isFailure: isFailure(envelope)}
-}
-
 func (c completion) result(own Response) Result {
-	if c.err == nil && c.first == nil {
-		return Result{own, Executed}
+	if c.first != nil {
+		if first, refusal := decode(c.first.Envelope); refusal == nil {
+			return Result{first, Replayed}
+		}
 	}
-	if first, refusal := decode(c.first.GetEnvelope()); refusal == nil {
-		return Result{first, Replayed}
-	}
-	return Result{own, Unrecorded}
+	return Result{own, c.verdict}
 }
 
 func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion {
-	request := &pb.CompleteRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, Envelope: envelope}
+	request := &pb.CompleteRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, Envelope: envelope, RetentionMs: g.retentionMs()}
 	if g.omitted != "" {
 		headers := append(slices.Clone(envelope.Headers), &pb.Header{Name: omittedHeader, Value: []byte(g.omitted)})
 		request.Envelope = &pb.Envelope{Status: envelope.Status, Headers: headers, Body: envelope.Body}
 	}
-	if g.retention != 0 {
-		request.RetentionMs = new(uint64(g.retention.Milliseconds()))
-	}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Complete{Complete: request}})
-	done := completionOf(envelope, err)
+	done := completion{verdict: Unrecorded, err: err}
 	if isRefused(envelope, err) {
 		g.client.log.Warn("the store refuses a response, so retries learn only that it was executed: "+
 			"if it is too large, raise max_envelope_body_bytes on every node", "error", err)
@@ -85,14 +75,11 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 	g.setFinishBy(time.Time{})
 	switch completed := answer.GetComplete().GetCompleted(); completed.GetRecorded() {
 	case pb.Recorded_RECORDED_ANSWER, pb.Recorded_RECORDED_REPEATED:
-		done.expires = time.UnixMilli(int64(completed.ExpiresAtUnixMs))
+		done.verdict = Executed
 	case pb.Recorded_RECORDED_LATE:
 		// Without the record the verdict is Unrecorded. A definite error of Lookup would deny the completion.
 		record, _ := g.client.Lookup(ctx, g.Tenant, g.Key)
-		done.first = &pb.Replay{
-			Envelope: record.GetEnvelope(), CompletedAtUnixMs: record.GetCompletedAtUnixMs(),
-			ExpiresAtUnixMs: completed.ExpiresAtUnixMs,
-		}
+		done.first = &pb.Replay{Envelope: record.GetEnvelope()}
 	default:
 		done.err = unknownAnswer()
 	}
@@ -106,33 +93,42 @@ func isRefused(envelope *pb.Envelope, err error) bool {
 		valueOf(envelope, unavailableHeader) == ""
 }
 
-// record reports the outcome, and waits at most timeout. Its retries go on after that, and keep the lease alive, so that
-// other attempts wait.
+// record reports the result of a job, and waits at most timeout.
 func (e *Execution) record(envelope *pb.Envelope, timeout time.Duration) completion {
-	close(e.ended)
-	e.renewal.setLimit(completionLimit)
 	// The application may reuse its buffer while the retries go on.
 	envelope.Body = bytes.Clone(envelope.Body)
+	return e.settle(timeout, func(answered func(completion)) {
+		answered(e.sendWithRetries(func() completion { return e.grant.complete(context.Background(), envelope) }))
+	})
+}
+
+// settle runs the last calls of an execution in the background, and waits at most timeout for their answer.
+func (e *Execution) settle(timeout time.Duration, calls func(answered func(completion))) completion {
 	result := make(chan completion, 1)
 	go func() {
-		done := e.completeWithRetries(envelope)
+		calls(func(done completion) { result <- done })
 		e.renewal.stop()
+		e.markEnded()
 		e.settled()
-		result <- done
 	}()
+	if isClosed(e.stopped) {
+		e.markEnded()
+	}
 	select {
 	case done := <-result:
 		return done
 	case <-time.After(timeout):
 		err := &Error{Code: "deadline-passed", Message: "the outcome is not confirmed yet, and is sent again", Retryable: true}
-		return completionOf(envelope, err)
+		return completion{verdict: Unrecorded, err: err}
 	}
 }
 
-func (e *Execution) completeWithRetries(envelope *pb.Envelope) completion {
+// sendWithRetries keeps the lease alive meanwhile, so that other attempts wait.
+func (e *Execution) sendWithRetries(send func() completion) completion {
 	client := e.grant.client
+	e.renewal.setLimit(completionLimit)
 	for {
-		done := e.grant.complete(context.Background(), envelope)
+		done := send()
 		failure, failed := errors.AsType[*Error](done.err)
 		if !failed {
 			return done
@@ -151,61 +147,4 @@ func (e *Execution) completeWithRetries(envelope *pb.Envelope) completion {
 			return done
 		}
 	}
-}
-
-// leave ends the execution without a record. The verdict is Released only if a retry is known to run at once.
-func (e *Execution) leave(d Disposition, cause string, timeout time.Duration) (Verdict, error) {
-	close(e.ended)
-	defer e.settled()
-	e.renewal.stop()
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	defer cancel()
-	var err error
-	switch {
-	// The contract may be outdated or unknown, and the grant says what the store does.
-	case d == holdNow, d == lapseNow && e.Holds:
-		return Unknown, e.renewal.endWith(ctx, minLease, cause)
-	case d == Release, d == lapseNow && e.PossibleDuplicate && e.Number > maxLapsedFailures:
-		err = e.grant.Release(ctx)
-	case d == lapseNow:
-		err = e.renewal.endWith(ctx, minLease, cause)
-	default:
-		if cause != "" {
-			e.renewal.runOut(ctx, cause)
-		}
-		return Unknown, nil
-	}
-	if err != nil {
-		return Unknown, err
-	}
-	return Released, nil
-}
-
-// refuse ends the execution with a response that is final only for one caller.
-func (e *Execution) refuse(refusal *pb.Envelope, caller []byte, timeout time.Duration) (Verdict, error) {
-	close(e.ended)
-	defer e.settled()
-	e.renewal.stop()
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	defer cancel()
-	refusal.Body = bytes.Clone(refusal.Body)
-	if err := e.grant.release(ctx, refusal, caller); err != nil {
-		return Unknown, err
-	}
-	return Released, nil
-}
-
-// run calls work, and then died if work panics or ends its goroutine. The panic goes on with its own stack.
-func (e *Execution) run(ctx context.Context, work func(context.Context), died func()) {
-	returned := false
-	defer func() {
-		if !returned {
-			died()
-		}
-	}()
-	running.Run(ctx, &e.grant.client.advice, func(ctx context.Context) {
-		e.work.Store(running.Of(ctx))
-		work(ctx)
-	})
-	returned = true
 }

@@ -42,7 +42,7 @@ func (c *contracts) ofName(tenant, name string, own Stage) *pb.Contract {
 	return c.get(&c.entries, tenant, name, own)
 }
 
-// holdingPolicy returns the policy of a request's path if it holds keys that named would store or grant again, or else "".
+// holdingPolicy returns the policy of a request's path if it has chosen to hold keys and is not that of named, or else "".
 func (c *contracts) holdingPolicy(tenant, pathName string, named *pb.Contract, own Stage) string {
 	if !slices.ContainsFunc(named.PathPrefixes, func(prefix string) bool { return strings.HasPrefix(pathName, prefix) }) {
 		return ""

@@ -1,8 +1,6 @@
 package holdfast
 
 import (
-	"cmp"
-	"context"
 	"crypto/sha256"
 	"fmt"
 	"net/http"
@@ -16,7 +14,7 @@ import (
 // store hides from operators.
 const cookieHeader, cookieOwnerHeader = "holdfast-cookie", "holdfast-cookie-owner"
 
-// Without a scope, stored cookies are replayed only to a request that has these headers of the first one.
+// Without a scope or a named caller, stored cookies are replayed only to a request that has these headers of the first one.
 var cookieOwnerHeaders = []string{"authorization", "cookie", "x-api-key", "api-key"}
 
 // storedCookies returns the lines of an envelope for the cookies that outer middleware has not set.
@@ -30,7 +28,7 @@ func (x *exchange) storedCookies(header, outer http.Header) []*pb.Header {
 	if kept == nil {
 		return nil
 	}
-	return slices.Insert(kept, 0, &pb.Header{Name: cookieOwnerHeader, Value: []byte(x.cookieOwner())})
+	return slices.Insert(kept, 0, &pb.Header{Name: cookieOwnerHeader, Value: []byte(x.cookieOwner(x.caller))})
 }
 
 // replayCookies adds the stored cookies to header, if this request may have them.
@@ -39,7 +37,7 @@ func (x *exchange) replayCookies(header http.Header, envelope *pb.Envelope) {
 	if owner == "" {
 		return
 	}
-	if owner != x.cookieOwner() {
+	if owner != x.cookieOwner(x.caller) && owner != x.cookieOwner("") {
 		x.warn("a replay lacks its cookies, because the retry has other credentials and its key has no scope")
 		return
 	}
@@ -50,26 +48,14 @@ func (x *exchange) replayCookies(header http.Header, envelope *pb.Envelope) {
 	}
 }
 
-// revealCookies repeats the Reserve if the response that was recorded first has cookies, because Lookup hides them.
-func (x *exchange) revealCookies(ctx context.Context, done completion) completion {
-	if valueOf(done.first.GetEnvelope(), cookieOwnerHeader) == "" {
-		return done
-	}
-	call := x.call
-	call.wait = 0
-	d := x.m.client.reserve(ctx, call)
-	if d.grant != nil {
-		x.m.client.tasks.start(d.grant.drop)
-	}
-	// Without an envelope the verdict is Unrecorded.
-	done.first, done.err = cmp.Or(d.replay, &pb.Replay{}), d.err
-	return done
-}
-
-// cookieOwner identifies the caller: by the scope in its key, or else by its credentials.
-func (x *exchange) cookieOwner() string {
+// cookieOwner identifies the caller: by the scope in its key, by its id unless that is empty, or else by its credentials.
+func (x *exchange) cookieOwner(id string) string {
 	parts := []string{x.call.key}
-	if x.scope == "" {
+	switch {
+	case x.scope != "":
+	case id != "":
+		parts = append(parts, "caller", id)
+	default:
 		for _, name := range cookieOwnerHeaders {
 			parts = append(parts, strings.Join(x.header.Values(name), "; "))
 		}

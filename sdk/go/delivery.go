@@ -46,7 +46,7 @@ func (x *exchange) keepDelivery() (acknowledge bool) {
 func (x *exchange) keptHeaders() []*pb.Header {
 	id := strings.ToLower(x.Key.header)
 	kept := lines(x.header, func(name string) bool {
-		return name != id && (kindOf(name) != secretHeader || isSignature(name))
+		return name != id && (!nameOf(name).isSecret || isSignature(name))
 	})
 	for _, value := range x.header.Values(id) {
 		kept = append(kept, &pb.Header{Name: id, Value: []byte(value)})
@@ -66,7 +66,5 @@ func (r *Refusal) postponesEvent() bool {
 }
 
 func isSignature(name string) bool {
-	return slices.ContainsFunc(strings.Split(plainName(name), "-"), func(word string) bool {
-		return slices.Contains(signatureWords, word)
-	})
+	return slices.ContainsFunc(wordsOf(name), func(word string) bool { return slices.Contains(signatureWords, word) })
 }

@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"net/http"
@@ -18,7 +19,7 @@ func (r rules) describedHeaders(header http.Header) ([]*pb.Header, bool) {
 		return r.contract == unknownContract || describesBody(name) || slices.Contains(r.contract.FingerprintHeaders, name)
 	}
 	// A key keeps the policy that it was granted under, which may compare other headers than today's.
-	all := lines(header, func(name string) bool { return kindOf(name) != secretHeader || selected(name) })
+	all := lines(header, func(name string) bool { return !nameOf(name).isSecret || selected(name) })
 	if fitsNode(all) {
 		return all, true
 	}
@@ -46,6 +47,17 @@ func targetOf(r *http.Request) string {
 		return percentEncode(target, "")
 	}
 	return target
+}
+
+// correlationID returns the id under which the service probably logs a request, or "".
+func correlationID(header http.Header) string {
+	id := cmp.Or(header.Get("Correlation-Id"), header.Get("X-Correlation-Id"), header.Get("X-Request-Id"))
+	if id == "" {
+		_, id, _ = strings.Cut(header.Get("Traceparent"), "-")
+		id, _, _ = strings.Cut(id, "-")
+	}
+	// Protobuf refuses to encode other bytes, which would fail the request.
+	return strings.ToValidUTF8(id[:min(len(id), maxCorrelationIDBytes)], "?")
 }
 
 // endpointName cuts a name that is too long or not printable, and makes it unique by a digest.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"net/http"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/running"
@@ -43,25 +44,26 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	e.outer = FromContext(ctx)
 	var response Response
 	e.run(e.attach(ctx), func(ctx context.Context) { response, err = effect(ctx, e) }, func() {
-		e.leave(e.dispositionOfPanic(), causePanic, defaultRecordTimeout)
+		e.end(&pb.EndRequest{Exception: exceptionOfPanic}, defaultRecordTimeout)
 	})
-	disposition := cmp.Or(e.Disposition(), Store)
 	if isOwnNotNow(err) {
-		if disposition = Release; FromContext(ctx) != nil || running.IsOnStack() {
+		if e.SetDisposition(Release); FromContext(ctx) != nil || running.IsOnStack() {
 			err = innerNotNow{err}
 		}
-	} else if err == nil && disposition == Store {
+	}
+	disposition := cmp.Or(e.Disposition(), Store)
+	if err == nil && disposition == Store {
 		envelope := response.encode(anyHeader)
 		response.Status = int(envelope.Status)
 		return e.record(envelope, defaultRecordTimeout).result(response), nil
 	}
-	cause := e.causeOfStatus(response.Status)
+	facts := &pb.EndRequest{Response: &pb.Envelope{Status: uint32(cmp.Or(response.Status, http.StatusOK))}}
 	if err != nil {
-		cause = causeOfError(err)
+		facts = &pb.EndRequest{Exception: exceptionOf(err), MayContinue: true}
 	}
-	verdict, failure := e.leave(disposition, cause, defaultRecordTimeout)
-	if failure != nil {
-		c.log.Warn("a key was not released, and lapses", "endpoint", op.Endpoint, "error", failure)
+	verdict := Unknown
+	if e.end(facts, defaultRecordTimeout).verdict == Released {
+		verdict = Released
 	}
 	// That one call of the effect did nothing must not read as if the whole operation did nothing.
 	if inner, ok := errors.AsType[*Error](err); ok && inner.Definite && disposition != Release {

@@ -1,129 +1,112 @@
 package holdfast
 
 import (
-	"net/http"
-	"slices"
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
 
-	"google.golang.org/grpc/codes"
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/rpc"
 )
 
-// These refuse the form or the address of a message, before its handler has run.
-var formStatuses = []int{307, 308, 407, 411, 415, 417, 421, 425, 426, 428, 431}
+// A panic is not recovered, so its type is not known.
+const exceptionOfPanic = "panic"
 
-// The HTTP status like which each gRPC code ends.
-var statusOfCode = [...]int{200, 500, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 415, 500, 503, 500, 401}
-
-// answer is what decides the ending of a request. docs/reference/endings.md has the rules.
-type answer struct {
-	status         int
-	invitesRetry   bool // It has Retry-After.
-	hasCredentials bool // Of the request.
-	isPassedOn     bool // The status is that of another service, so it does not show that the handler did nothing.
-	isCall         bool // Lists of HTTP statuses do not apply to gRPC.
+var wireDispositions = map[Disposition]pb.Disposition{
+	Store: pb.Disposition_DISPOSITION_STORED, Release: pb.Disposition_DISPOSITION_RELEASED, Lapse: pb.Disposition_DISPOSITION_LAPSES,
 }
 
-func (r rules) dispositionOf(a answer) Disposition {
-	disposition := r.dispositionOfOwn(a)
-	runsAgain := disposition == Release || disposition == storeForCaller
-	if a.isPassedOn && !keepsMethod(a.status) && (runsAgain || a.status == http.StatusTooManyRequests) {
-		a.status = http.StatusInternalServerError
-		return r.dispositionOfFailure(a)
+// exceptionOf names the type of an error, behind the wrappers of fmt.Errorf. Its message may have personal data.
+func exceptionOf(err error) string {
+	name := strings.TrimPrefix(fmt.Sprintf("%T", err), "*")
+	if name == "fmt.wrapError" && errors.Unwrap(err) != nil {
+		return exceptionOf(errors.Unwrap(err))
 	}
-	return disposition
+	return name
 }
 
-func (r rules) dispositionOfOwn(a answer) Disposition {
-	status, hasList := a.status, r.listsStatuses(a)
-	// Timeout middleware answers 408 after the handler has begun.
-	hasFailed := status >= 500 || status == http.StatusRequestTimeout
-	switch {
-	case hasList && r.isListed(status):
-	case slices.Contains(formStatuses, status), a.invitesRetry && (status/100 == 4 || status == http.StatusServiceUnavailable):
-		return Release
-	case hasFailed:
-		return r.dispositionOfFailure(a)
-	case status < 200 || status < 400 && hasList:
-		return Lapse
-	// The application refuses a signature, and a forgery must not hold the id of an event.
-	case r.Key.unverified && (status == http.StatusUnauthorized || status == http.StatusForbidden):
-		return Release
-	// A sender retries after any status, so handlers choose theirs freely.
-	case r.Key.isWebhook():
-		return r.dispositionOfFailure(a)
-	case hasList:
-		return Release
+// end reports how the execution has ended, and waits at most timeout for what the store decides. The work may still be
+// running, as when it streams its response. Unless the store settles the key, the lease then lasts until the work stops.
+func (e *Execution) end(facts *pb.EndRequest, timeout time.Duration) completion {
+	isRunning := !isClosed(e.stopped)
+	// A panic stops no other goroutine.
+	facts.MayContinue = facts.MayContinue || isRunning || e.hasPanicked
+	facts.ReceivedStatuses, facts.Recoverable = e.receivedStatuses(), e.hasReceipt()
+	facts.Disposition = wireDispositions[e.Disposition()]
+	if facts.Response != nil {
+		// The application may reuse its buffer while the retries go on.
+		facts.Response.Body = bytes.Clone(facts.Response.Body)
 	}
-	switch {
-	case hasFailed:
-		return storeFailure
-	case status == http.StatusPaymentRequired && r.Profile == ProfileStripe:
-		return Store
-	// Anyone could fill the store with these.
-	case status == http.StatusUnauthorized && !a.hasCredentials:
-		return Release
-	case status >= http.StatusUnauthorized && status <= http.StatusForbidden:
-		return storeForCaller
+	send := func() completion { return e.sendEnd(facts) }
+	return e.settle(timeout, func(answered func(completion)) {
+		workEnd := e.renewal.limit.Load()
+		done := e.sendWithRetries(send)
+		if answered(done); !isRunning || !done.isUnsettled {
+			return
+		}
+		e.renewal.limit.Store(workEnd)
+		<-e.stopped
+		facts.MayContinue, facts.Disposition = e.hasPanicked, wireDispositions[e.Disposition()]
+		e.sendWithRetries(send)
+	})
+}
+
+// sendEnd ends the renewals with the last answer.
+func (e *Execution) sendEnd(facts *pb.EndRequest) completion {
+	isLast := isClosed(e.stopped)
+	hasExtended := e.renewal.watch()
+	done := e.grant.end(facts)
+	// A failure that may be repeated counts as released, and the store ends its lease for that.
+	if done.verdict == Released || done.isUnsettled && isLast {
+		// An extension that has overtaken the End would make the retry wait for a whole lease.
+		if e.renewal.stopAndWait(); hasExtended() {
+			e.grant.end(facts)
+		}
+	}
+	return done
+}
+
+// end sends facts, with what the grant knows.
+func (g *Grant) end(facts *pb.EndRequest) completion {
+	facts.Tenant, facts.Key, facts.Token, facts.Kind = g.Tenant, g.Key, g.Token, g.kind
+	facts.LeaseMs, facts.RetentionMs = new(rpc.Millis(max(g.Remaining(), minLease))), g.retentionMs()
+	answer, err := g.call(context.Background(), &pb.SessionCall{Call: &pb.SessionCall_End{End: facts}})
+	if err != nil {
+		return completion{verdict: Unrecorded, err: err}
+	}
+	var done completion
+	switch outcome := answer.GetEnd().GetOutcome().(type) {
+	case *pb.EndResponse_Held:
+		g.warnOfHold(outcome.Held.GetCause())
+		return completion{verdict: Unknown, isUnsettled: true}
+	case *pb.EndResponse_Lapses:
+		return completion{verdict: Unknown, isUnsettled: true}
+	case *pb.EndResponse_Stored:
+		stored := outcome.Stored
+		done = completion{verdict: Executed, unavailable: stored.GetUnavailable(), isFailure: stored.GetOutcomeUnknown()}
+		done.expires = time.UnixMilli(int64(stored.GetExpiresAtUnixMs()))
+	case *pb.EndResponse_Late:
+		done = completion{verdict: Unrecorded, first: outcome.Late.GetFirst()}
+	case *pb.EndResponse_Released:
+		done = completion{verdict: Released}
+		g.withdrawLostReserve(nil)
+	case *pb.EndResponse_StaleToken:
+		done = completion{verdict: Unknown}
+		g.withdrawLostReserve(outcome.StaleToken)
 	default:
-		return Store
+		return completion{verdict: Unrecorded, err: unknownAnswer()}
 	}
+	g.setFinishBy(time.Time{})
+	return done
 }
 
-func (r rules) dispositionOfFailure(a answer) Disposition {
-	switch hasList := r.listsStatuses(a); {
-	case r.Profile == ProfileStripe && !hasList && a.status != http.StatusRequestTimeout:
-		return storeFailure
-	case r.OnFailure != ByOutcome:
-		return r.OnFailure
-	case r.regrants():
-		return lapseNow
-	case r.contract.HoldByDefault && !hasList:
-		return storeFailure
-	default:
-		return Lapse
+// warnOfHold logs, once, why the key is about to be held. Without a cause the program has left the completion to others.
+func (g *Grant) warnOfHold(cause string) {
+	if cause != "" && !g.isQuiet.Swap(true) {
+		g.client.log.Warn("an attempt has no outcome, so its key will be held unless a response follows",
+			"tenant", g.Tenant, "key", g.Key, "cause", cause)
 	}
-}
-
-// storesPanic reports whether a handler that ends without a response gets handler-failed stored in its place.
-func (r rules) storesPanic(isCall bool) bool {
-	return r.contract.HoldByDefault && !r.regrants() && r.OnFailure == ByOutcome && !r.listsStatuses(answer{isCall: isCall})
-}
-
-// dispositionOfUnknownEffect is that of a failure which OnFailure does not vouch for. It never releases the key.
-func (r rules) dispositionOfUnknownEffect() Disposition {
-	switch {
-	case r.OnFailure == Lapse, r.OnFailure == ByOutcome && !r.regrants():
-		return Lapse
-	case r.regrants():
-		return lapseNow
-	default:
-		return holdNow
-	}
-}
-
-// regrants reports whether a key runs again after an attempt without an outcome.
-func (r rules) regrants() bool {
-	return r.contract.OnLapse == "regrant" || r.contract.HoldByDefault && r.Repeatable
-}
-
-func (r rules) listsStatuses(a answer) bool {
-	return r.Key.isWebhook() || r.contract.Statuses != nil && !a.isCall
-}
-
-func (r rules) isListed(status int) bool {
-	if r.Key.isWebhook() {
-		return status/100 == 2 // A sender retries whatever is no success.
-	}
-	return slices.Contains(r.contract.Statuses.GetStatuses(), uint32(status))
-}
-
-func answerOfCode(code codes.Code) answer {
-	if int(code) >= len(statusOfCode) {
-		code = codes.Unknown
-	}
-	return answer{status: statusOfCode[code], isCall: true}
-}
-
-// keepsMethod reports whether a status is a redirect that a client follows with the same request.
-func keepsMethod(status int) bool {
-	return status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
 }

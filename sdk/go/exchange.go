@@ -10,8 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/traffic"
 	"holdfast.invalid/holdfast/keys"
@@ -34,6 +32,7 @@ type exchange struct {
 	observed  bool
 	key, line string // The key in the store, empty if the request passes, and the key as it was sent.
 	scope     string // Empty if the key has none.
+	caller    string // The id of the authenticated caller, or empty.
 
 	execution *Execution   // Nil unless the request is executed under a grant.
 	delivery  *requestBody // Nil unless the request is a protected webhook, and its whole body is buffered.
@@ -56,7 +55,8 @@ func (m *Middleware) arrive(r *http.Request) *exchange {
 	}
 	x.source.Endpoint = endpointName(cmp.Or(x.source.Endpoint, x.method+" "+x.path()))
 	if x.source.Tenant != "" && x.protects(x.method, x.header) {
-		x.contract = x.findContract(&m.client.contracts)
+		x.contract = m.client.contracts.ofName(x.source.Tenant, x.source.Endpoint, x.Stage)
+		x.checkPolicyOfPath()
 	}
 	// All browsers have one product in User-Agent, so their users would share one limit and one series of metrics.
 	if name := x.contract.ClientHeader; name != "" {
@@ -68,25 +68,6 @@ func (m *Middleware) arrive(r *http.Request) *exchange {
 		x.counts = &reporter.Counts
 	}
 	return x
-}
-
-func (x *exchange) findContract(known *contracts) *pb.Contract {
-	named, pathName := known.ofName(x.source.Tenant, x.source.Endpoint, x.Stage), endpointName(x.method+" "+x.path())
-	if pathName == x.source.Endpoint {
-		return named
-	}
-	policy := known.holdingPolicy(x.source.Tenant, pathName, named, x.Stage)
-	if policy == "" {
-		return named
-	}
-	if x.Key.isWebhook() {
-		x.warn("the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy",
-			"policy", policy)
-		return named
-	}
-	held := proto.CloneOf(named)
-	held.OnLapse, held.HoldByDefault = "hold", false
-	return held
 }
 
 func (x *exchange) path() string {
@@ -120,6 +101,9 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 	if found.key != "" {
 		x.line = found.line
 		x.key, found.refusal = x.scoped(r, found.key)
+	}
+	if x.key != "" && x.Caller != nil && !x.Key.isWebhook() {
+		x.caller = x.Caller(r)
 	}
 	if outer := x.holder(r.Context()); outer != nil {
 		if outer.source.Endpoint != x.source.Endpoint {
@@ -179,14 +163,14 @@ func (x *exchange) scoped(r *http.Request, key string) (string, *Refusal) {
 	return key, nil
 }
 
-// describe sets the call that reserves the key. body has over MaxRequestBytes if the request is longer than that.
-func (x *exchange) describe(body []byte) *Refusal {
+// describe sets the call that reserves a key. body has over MaxRequestBytes if the request is longer than that.
+func (x *exchange) describe(key string, body []byte) *Refusal {
 	x.call = reserveCall{
-		tenant: x.source.Tenant, key: x.key, endpoint: x.source.Endpoint, client: x.source.Client,
+		tenant: x.source.Tenant, key: key, endpoint: x.source.Endpoint, client: x.source.Client,
 		lease: x.Lease, retention: x.Retention, wait: x.Wait, failsClosed: !x.failsOpen(), repeatable: x.Repeatable,
 		correlationID: correlationID(x.header),
 	}
-	x.identifyCaller()
+	x.describeSender()
 	if trace := x.header.Get("Traceparent"); len(trace) <= maxNameBytes && !strings.ContainsFunc(trace, isUnprintable) {
 		x.call.traceparent = trace
 	}
@@ -200,7 +184,7 @@ func (x *exchange) describe(body []byte) *Refusal {
 		return nil
 	}
 	headers, fits := x.describedHeaders(x.header)
-	if !fits {
+	if !fits || len(x.call.sender.Fields) > maxFields {
 		return notComparable()
 	}
 	x.call.fingerprint = &pb.Fingerprint{Kind: &pb.Fingerprint_Request{Request: &pb.Request{
@@ -210,14 +194,15 @@ func (x *exchange) describe(body []byte) *Refusal {
 	return nil
 }
 
-func (x *exchange) identifyCaller() {
+func (x *exchange) describeSender() {
 	switch {
 	case x.Key.unverified:
 	// The headers of a delivery differ between its tries. The host name tells receivers with one endpoint name apart.
 	case x.Key.isSigned():
-		x.call.caller, x.call.shared = callerDigest(x.key, hostNameOf(x.header), ""), x.SharedKeys
+		x.call.sender, x.call.shared = senderOf(x.call.key, hostOf(x.header), "", nil), x.SharedKeys
 	default:
-		x.call.caller = callerDigest(x.key, hostNameOf(x.header), credentialsOf(x.header))
+		x.call.fields = fieldsOf(x.header)
+		x.call.sender = senderOf(x.call.key, hostOf(x.header), x.caller, x.call.fields)
 		x.call.shared = x.SharedKeys || x.scope != ""
 	}
 }

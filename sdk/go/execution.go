@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"net/http"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,20 +25,7 @@ const (
 	Release
 	// Lapse states that the outcome is unknown: the lease expires, and the policy decides.
 	Lapse
-	// lapseNow is Lapse without the wait. A release would not flag the next attempt as a possible duplicate.
-	lapseNow
-	// holdNow is lapseNow under a policy that holds lapsed keys, where a release never stands in for it.
-	holdNow
-	// storeFailure is Store, with a mark that tells every retry that the work may have happened.
-	storeFailure
-	// storeForCaller stores the response for the credentials that got it, and lets any others run.
-	storeForCaller
 )
-
-// keepsResponse reports whether the store gets the response.
-func (d Disposition) keepsResponse() bool {
-	return d == Store || d == storeFailure || d == storeForCaller
-}
 
 // Execution is a started attempt whose lease is extended, and whose outcome is recorded, for the application. It is safe
 // for concurrent use.
@@ -50,9 +38,12 @@ type Execution struct {
 	disposition atomic.Int32
 	renewal     *renewal
 	work        atomic.Pointer[running.Work]
+	stopped     chan struct{} // Closed when the work has returned or panicked.
+	hasPanicked bool          // Set before that.
 	ended       chan struct{} // Closed when the outcome is known.
-	settled     func()        // Lets a shutdown go on.
-	// Of a [Transport]: the statuses that it has received, and the keys of its unnamed calls that run or have succeeded.
+	markEnded   func()
+	settled     func() // Lets a shutdown go on.
+	// Of a [Transport]: the error statuses that it has received, and the keys of its unnamed calls that run or have succeeded.
 	received, calls sync.Map
 	// The child keys that a service has refused for the first time in this attempt, unless that is the first.
 	refusedKeys sync.Map
@@ -102,21 +93,14 @@ func (e *Execution) SetDisposition(d Disposition) { e.disposition.Store(int32(d)
 // Disposition returns what was set last.
 func (e *Execution) Disposition() Disposition { return Disposition(e.disposition.Load()) }
 
-// dispositionOfPanic is that of work which has left no response to store.
-func (e *Execution) dispositionOfPanic() Disposition {
-	if e.Disposition() == Release {
-		return Release
-	}
-	return Lapse
-}
-
-// execute starts a grant, or releases it. Exactly one of record and leave ends the execution.
+// execute starts a grant, or releases it. Exactly one of record and end ends the execution.
 func (g *Grant) execute(workLimit time.Duration, caller http.Header) (*Execution, error) {
 	if err := g.Start(); err != nil {
 		g.drop()
 		return nil, err
 	}
-	e := &Execution{Attempt: g.Attempt, grant: g, tracing: http.Header{}, ended: make(chan struct{})}
+	e := &Execution{Attempt: g.Attempt, grant: g, tracing: http.Header{}, stopped: make(chan struct{}), ended: make(chan struct{})}
+	e.markEnded = sync.OnceFunc(func() { close(e.ended) })
 	for _, name := range []string{"Correlation-Id", "Traceparent", "Tracestate"} {
 		if value := caller.Get(name); value != "" {
 			e.tracing.Set(name, value)
@@ -127,34 +111,38 @@ func (g *Grant) execute(workLimit time.Duration, caller http.Header) (*Execution
 	return e, nil
 }
 
-func (e *Execution) hasEnded() bool {
-	select {
-	case <-e.ended:
-		return true
-	default:
-		return false
-	}
+// run calls work, and then died if work panics or ends its goroutine. The panic goes on with its own stack.
+func (e *Execution) run(ctx context.Context, work func(context.Context), died func()) {
+	e.hasPanicked = true
+	defer func() {
+		if close(e.stopped); e.hasPanicked {
+			died()
+		}
+	}()
+	running.Run(ctx, &e.grant.client.advice, func(ctx context.Context) {
+		e.work.Store(running.Of(ctx))
+		work(ctx)
+	})
+	e.hasPanicked = false
 }
 
 func (e *Execution) noteReceived(status int) {
-	for ; e != nil; e = e.outer {
-		e.received.Store(status, true)
+	for ; e != nil && status >= http.StatusBadRequest; e = e.outer {
+		e.received.Store(uint32(status), true)
 	}
 }
 
-// hasReceived is false for a nil execution.
-func (e *Execution) hasReceived(status int) bool {
-	if e == nil || status < http.StatusBadRequest {
-		return false
+func (e *Execution) receivedStatuses() (statuses []uint32) {
+	for status := range e.received.Range {
+		statuses = append(statuses, status.(uint32))
 	}
-	_, found := e.received.Load(status)
-	return found
+	slices.Sort(statuses)
+	return statuses
 }
 
-// hasReceipt is false for a nil execution. A stored failure would displace the receipt, with which a worker completes
-// the key.
+// hasReceipt reports whether a worker can complete the key. A stored failure would displace its response.
 func (e *Execution) hasReceipt() bool {
-	return e != nil && e.work.Load() != nil && e.work.Load().HasReceipt.Load()
+	return e.work.Load() != nil && e.work.Load().HasReceipt.Load()
 }
 
 func (e *Execution) attach(ctx context.Context) context.Context {
@@ -187,4 +175,13 @@ func (e *Execution) headers(key string) http.Header {
 func stepOf(ctx context.Context) step {
 	s, _ := running.Value(ctx, stepKey{}).(step)
 	return s
+}
+
+func isClosed(signal <-chan struct{}) bool {
+	select {
+	case <-signal:
+		return true
+	default:
+		return false
+	}
 }

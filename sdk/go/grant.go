@@ -64,12 +64,13 @@ type Attempt struct {
 type Grant struct {
 	Attempt
 	client      *Client
+	kind        pb.WorkKind
 	retention   time.Duration
 	traceparent string
 	omitted     string // The value of omittedHeader, or empty.
 	// A lost send of this call is granted anew if it arrives after the release. Nil if no send was lost.
 	lostReserve *pb.ReserveRequest
-	hasWarned   atomic.Bool
+	isQuiet     atomic.Bool // No warning says that the key will be held, or no further one.
 
 	mu                sync.Mutex
 	startBy, finishBy time.Time
@@ -117,21 +118,23 @@ func (g *Grant) Complete(ctx context.Context, response Response) (Result, error)
 
 // Release states that nothing was executed, so that the next attempt may be. Like Extend and Checkpoint it returns
 // [ErrStale] if another attempt has taken over.
-func (g *Grant) Release(ctx context.Context) error { return g.release(ctx, nil, nil) }
-
-// release lets the store keep refusal, unless that is nil, for the retries of one caller.
-func (g *Grant) release(ctx context.Context, refusal *pb.Envelope, caller []byte) error {
+func (g *Grant) Release(ctx context.Context) error {
 	// Even a release that fails may have given the key to another attempt.
 	g.setFinishBy(time.Time{})
-	request := &pb.ReleaseRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, Refusal: refusal, Caller: caller}
+	request := &pb.ReleaseRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Release{Release: request}})
-	if refusal != nil && isRefused(refusal, err) {
-		return g.release(ctx, withoutResponse(refusal), caller)
+	response := answer.GetRelease()
+	if response.GetOutcome() != nil {
+		g.withdrawLostReserve(response.GetStaleToken())
 	}
-	if g.lostReserve != nil && rpc.StartsWithdrawal(answer.GetRelease()) {
+	return g.check(err, response.GetReleased() != nil, response.GetStaleToken())
+}
+
+// withdrawLostReserve is called when the grant is released, or with the stale answer to that.
+func (g *Grant) withdrawLostReserve(stale *pb.StaleToken) {
+	if g.lostReserve != nil && rpc.StartsWithdrawal(stale) {
 		g.client.cluster.Withdraw(g.lostReserve)
 	}
-	return g.check(err, answer.GetRelease().GetReleased() != nil, answer.GetRelease().GetStaleToken())
 }
 
 // Extend restarts the lease with this length.
@@ -177,6 +180,14 @@ func (g *Grant) drop() {
 func (g *Grant) call(ctx context.Context, call *pb.SessionCall) (rpc.Answer, error) {
 	call.Traceparent = g.traceparent
 	return g.client.call(ctx, g.Tenant, g.Key, call)
+}
+
+// retentionMs is nil if the policy has the retention.
+func (g *Grant) retentionMs() *uint64 {
+	if g.retention == 0 {
+		return nil
+	}
+	return new(uint64(g.retention.Milliseconds()))
 }
 
 func (g *Grant) check(err error, done bool, stale *pb.StaleToken) error {

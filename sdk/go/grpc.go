@@ -1,14 +1,12 @@
 package holdfast
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -19,6 +17,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/protoadapt"
 	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
 )
 
 // pushbackHeader is the Retry-After of gRPC.
@@ -52,9 +52,10 @@ func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnarySer
 	case x.observed:
 		s := x.newShadow()
 		s.receive(body, true)
-		s.run(func() Disposition {
+		s.run(func() observation {
 			reply, err = handler(ctx, request)
-			return x.judgeCall(endOfCall(ctx, statusOf(err)))
+			envelope, _ := encodeCall(nil, statusOf(err))
+			return observation{response: envelope, header: pushbackOf(ctx, err)}
 		})
 		return reply, err
 	}
@@ -117,32 +118,23 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 		marks.Set(pushbackHeader, fmt.Sprint(notNowPause.Milliseconds()))
 		err = status.Error(codes.Unavailable, notNowText)
 	}
-	ended := statusOf(err)
-	disposition := cmp.Or(execution.Disposition(), x.judgeCall(endOfCall(ctx, ended)))
-	// A handler whose context has ended has given up, like one that is cancelled.
-	if disposition == storeFailure && ctx.Err() != nil {
-		disposition = Lapse
+	envelope, unencoded := encodeCall(reply, statusOf(err))
+	facts := x.factsOf(envelope, pushbackOf(ctx, err))
+	if unencoded != nil || len(envelope.Body) > x.maxResponseBytes() || x.isPartial() {
+		envelope.Body, facts.Unavailable = nil, sizeExceeded
 	}
-	if !disposition.keepsResponse() {
-		cause := execution.causeOfStatus(answerOfCode(ended.Code()).status)
-		if cause != "" && ctx.Err() != nil {
-			cause = causeTimeout
-		}
-		x.leave(marks, disposition, cause)
-		return reply, err
+	// A handler whose context has ended has given up.
+	if err != nil && ctx.Err() != nil {
+		facts.Interruption = pb.Interruption_INTERRUPTION_TIMEOUT
 	}
-	envelope, failure := encodeCall(reply, ended)
-	if failure != nil || len(envelope.Body) > x.maxResponseBytes() || x.isPartial() {
-		envelope = encodeOutcome(http.StatusOK, sizeExceeded, "")
-	}
-	done := x.keep(disposition, envelope, x.digestOfCall(body))
+	done := x.end(facts, x.digestOfCall(body))
 	if done.first != nil {
 		if first, ended, refusal := decodeCall(x.target, done.first.Envelope); refusal == nil {
 			x.replayed(marks, done.first)
 			return first, ended.Err()
 		}
 	}
-	x.recorded(marks, done)
+	x.ended(marks, done)
 	return reply, err
 }
 
@@ -153,12 +145,8 @@ func isRecorded(marks http.Header) bool {
 
 // abortCall is called when the handler has panicked.
 func (x *exchange) abortCall(body []byte) {
-	envelope, err := encodeCall(nil, statusOf(handlerFailed(0).grpcError()))
-	if err != nil || !x.mayStorePanic(true) {
-		x.die(http.Header{}, causePanic)
-		return
-	}
-	x.recorded(http.Header{}, x.keep(storeFailure, envelope, x.digestOfCall(body)))
+	envelope, _ := encodeCall(nil, statusOf(handlerFailed(0).grpcError()))
+	x.died(http.Header{}, x.end(x.factsOfPanic(envelope), x.digestOfCall(body)))
 }
 
 // digestOfCall returns "" if the store has compared the whole message.
@@ -169,10 +157,10 @@ func (x *exchange) digestOfCall(body []byte) string {
 	return fmt.Sprintf("%x", sha256.Sum256(body))
 }
 
-func endOfCall(ctx context.Context, ended *status.Status) callEnd {
-	end := callEnd{code: ended.Code()}
-	if end.code == codes.OK {
-		return end
+// pushbackOf returns the header with which a handler has invited the retry of its error, if it has.
+func pushbackOf(ctx context.Context, err error) http.Header {
+	if err == nil {
+		return nil
 	}
 	// A wrapper of the stream would see the metadata too, but grpc.SetSendCompressor accepts none.
 	var pushback []string
@@ -184,14 +172,7 @@ func endOfCall(ctx context.Context, ended *status.Status) callEnd {
 		header, _ := s.Header()
 		pushback = append(pushback, header.Get(pushbackHeader)...)
 	}
-	end.fields = http.Header{http.CanonicalHeaderKey(pushbackHeader): pushback}
-	end.followsWork = slices.ContainsFunc(ended.Details(), isRefusalInfo)
-	return end
-}
-
-func isRefusalInfo(detail any) bool {
-	info, ok := detail.(*errdetails.ErrorInfo)
-	return ok && info.Domain == "holdfast"
+	return http.Header{pushbackHeader: pushback}
 }
 
 func (r *Refusal) grpcError() error {

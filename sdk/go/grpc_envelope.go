@@ -23,10 +23,18 @@ import (
 )
 
 const (
-	grpcType = "application/grpc"
+	grpcType, webType = "application/grpc", "application/grpc-web"
 	// Before each message: the flag for compression, and the length.
 	framePrefixBytes = 5
 )
+
+// Without these, the replay of a gRPC-Web call has no status, or a message that cannot be decoded.
+var webHeaders = []string{"grpc-encoding", "grpc-message", "grpc-status", "grpc-status-details-bin"}
+
+// isWebCall reports whether a request or a response is one of gRPC-Web.
+func isWebCall(header http.Header) bool {
+	return strings.HasPrefix(strings.ToLower(header.Get("Content-Type")), webType)
+}
 
 // frame encodes a message as on the wire, but with the entries of maps in a stable order.
 func frame(value any) ([]byte, error) {

@@ -16,6 +16,7 @@ const (
 	maxHeaderBytes             = 32 << 10
 	maxNameBytes               = 256 // Of an endpoint or a header.
 	maxProductBytes            = 64
+	maxCorrelationIDBytes      = 128
 )
 
 const (

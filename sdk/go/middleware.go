@@ -84,11 +84,16 @@ func (m *Middleware) Handler(next http.Handler) http.Handler {
 func (x *exchange) observeHTTP(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	s := x.newShadow()
 	tee(r, s.receive)
-	s.run(func() Disposition {
-		watched := newObservedWriter(x, watchUpload(r), wrapper{w, r.Context()})
-		defer x.m.responses.Free(&watched.share)
+	s.run(func() observation {
+		var seen observation
+		upload, watched := watchUpload(r), &statusWriter{wrapper: wrapper{w, r.Context()}}
+		watched.beforeHeader = func() {
+			seen = observation{&pb.Envelope{Status: uint32(watched.status)}, w.Header().Clone(), upload.state()}
+			addLine(seen.response, "content-type", seen.header.Get("Content-Type"))
+		}
 		next.ServeHTTP(watched, r)
-		return watched.disposition()
+		watched.begin(http.StatusOK)
+		return seen
 	})
 }
 
@@ -118,7 +123,7 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 	switch execution, replay, refusal := x.reserve(r.Context(), body.bytes); {
 	case refusal != nil && refusal.postponesEvent() && x.keepDelivery():
 		x.acknowledge(w)
-	case refusal != nil && refusal.Code == CodeKeyReused && isWebRequest(r):
+	case refusal != nil && refusal.Code == CodeKeyReused && isWebCall(r.Header):
 		return messageReused()
 	case refusal != nil:
 		return refusal

@@ -12,7 +12,7 @@ import (
 // holder returns the outer middleware's exchange that holds this key for this request, or nil. A request must not wait
 // for itself.
 func (x *exchange) holder(ctx context.Context) *exchange {
-	for e := FromContext(ctx); e != nil && e.request != nil && !e.hasEnded(); e = e.outer {
+	for e := FromContext(ctx); e != nil && e.request != nil && !isClosed(e.ended); e = e.outer {
 		outer := e.request
 		if outer.key == x.key && outer.source.Tenant == x.source.Tenant && outer.method == x.method && outer.target == x.target {
 			return outer
@@ -27,6 +27,22 @@ func (x *exchange) checkMounting(r *http.Request) {
 		x.warn("the endpoint is named by a wildcard, so all routes below it share one policy and their webhook events: " +
 			"in a subrouter of chi, mount the middleware with With or Group. Retries of earlier requests then get key-reused. " +
 			"For a webhook, the new name " + advice.ChangesKeys)
+	}
+}
+
+// checkPolicyOfPath warns if the path of a webhook has a policy that holds keys. The store sees only the name of a
+// webhook's endpoint.
+func (x *exchange) checkPolicyOfPath() {
+	if !x.Key.isWebhook() {
+		return
+	}
+	pathName := endpointName(x.method + " " + x.path())
+	if pathName == x.source.Endpoint {
+		return
+	}
+	if policy := x.m.client.contracts.holdingPolicy(x.source.Tenant, pathName, x.contract, x.Stage); policy != "" {
+		x.warn("the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy",
+			"policy", policy)
 	}
 }
 

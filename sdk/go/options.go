@@ -39,6 +39,10 @@ type Options struct {
 	// Scope returns the authenticated caller, who then has keys of its own; "" is refused with 401. Without it, a key
 	// belongs to the credentials and the host name that first used it, and anyone else gets other-caller.
 	Scope func(*http.Request) string
+	// Caller returns the id of the authenticated caller, or "" for an anonymous one. Its retry is then replayed even if
+	// its token or session was renewed, and anyone else gets other-caller. Unlike Scope it changes no key. For a user who
+	// can act for several accounts, the id names the account too.
+	Caller func(*http.Request) string
 	// SharedKeys states that all callers are one, so each gets the response of a key whatever its credentials are.
 	SharedKeys bool
 	// Endpoint returns the name that selects the policy. Default, and for "": method and path. If paths contain
@@ -65,7 +69,7 @@ type Options struct {
 	// duplicate. The severity critical, or a policy with on_lapse = "hold", overrules it.
 	Repeatable bool
 	// OnFailure is [Release] or [Lapse], for a 5xx, a 408, or most 4xx of a webhook. By default the failure of a request
-	// is stored, and the key of a webhook is held.
+	// is stored, and the key of a webhook is held. The severity critical, or on_lapse = "hold", overrules Release.
 	OnFailure Disposition
 
 	// Wait is how long a request waits for a running attempt of its key. Default: 10 s. Negative: not at all.

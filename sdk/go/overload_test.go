@@ -63,9 +63,7 @@ func TestACompletionOutlastsAnOverload(t *testing.T) {
 	granted := &pb.ReserveResponse{Outcome: &pb.ReserveResponse_Granted{
 		Granted: &pb.Granted{Token: "t", Attempt: 1, StartWithinMs: 60_000, FinishWithinMs: 60_000, LeaseMs: 60_000},
 	}}
-	completed := &pb.CompleteResponse{Outcome: &pb.CompleteResponse_Completed{
-		Completed: &pb.Completed{Recorded: pb.Recorded_RECORDED_ANSWER},
-	}}
+	stored := &pb.EndResponse{Outcome: &pb.EndResponse_Stored{Stored: &pb.Stored{}}}
 	var completions atomic.Int32
 	response := postThrough(t, func(call *pb.SessionCall) *pb.SessionAnswer {
 		switch {
@@ -74,7 +72,7 @@ func TestACompletionOutlastsAnOverload(t *testing.T) {
 		case completions.Add(1) == 1:
 			return failedAnswer("overloaded")
 		default:
-			return &pb.SessionAnswer{Answer: &pb.SessionAnswer_Complete{Complete: completed}}
+			return &pb.SessionAnswer{Answer: &pb.SessionAnswer_End{End: stored}}
 		}
 	})
 	check.Equal(t, response.Header().Get("Idempotency-Status"), "executed")

@@ -3,18 +3,16 @@ package holdfast
 import (
 	"context"
 	"net/http"
-	"strings"
 	"time"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/rpc"
-	"holdfast.invalid/holdfast/keys"
 )
 
 // reserve returns one of its results, or none if the request is to be executed unprotected. It reports the verdict
 // unless it returns an execution or a replay.
 func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb.Replay, *Refusal) {
-	if refusal := x.describe(body); refusal != nil {
+	if refusal := x.describe(x.key, body); refusal != nil {
 		return nil, nil, x.refuse(refusal)
 	}
 	defer x.m.client.tasks.add(nil)()
@@ -26,14 +24,8 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 	if d.replay != nil {
 		return nil, d.replay, nil
 	}
-	if d.err != nil {
-		switch code := refusalOf(d.err).Code; {
-		case code == CodeKeyReused || code == CodeNotComparable || code == CodeOtherCaller:
-			replay, refusal := x.recallRedirect(caller, d.err)
-			return nil, replay, refusal
-		case !d.isGateOpen:
-			return nil, nil, x.refuse(d.err)
-		}
+	if d.err != nil && !d.isGateOpen {
+		return nil, nil, x.refuse(d.err)
 	}
 	if caller.Err() != nil {
 		if d.grant != nil {
@@ -60,9 +52,9 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 func (x *exchange) replayed(header http.Header, replay *pb.Replay) {
 	x.completed = time.UnixMilli(int64(replay.CompletedAtUnixMs))
 	x.report(Replayed, nil)
-	done := completionOf(replay.Envelope, nil)
-	done.expires = time.UnixMilli(int64(replay.ExpiresAtUnixMs))
-	x.mark(header, Replayed, done)
+	x.mark(header, Replayed, completion{
+		expires: time.UnixMilli(int64(replay.ExpiresAtUnixMs)), unavailable: valueOf(replay.Envelope, unavailableHeader),
+	})
 	markReplay(header, replay.Envelope)
 }
 
@@ -74,50 +66,37 @@ func markReplay(header http.Header, stored *pb.Envelope) {
 	}
 }
 
-// keep ends an execution whose response the store gets. If another attempt was recorded first, the result has its
-// response. Report any other result with [exchange.recorded].
-func (x *exchange) keep(d Disposition, envelope *pb.Envelope, requestDigest string) completion {
-	addLine(envelope, requestDigestHeader, requestDigest)
-	if d == storeForCaller {
-		verdict, err := x.execution.refuse(envelope, x.call.caller, x.RecordTimeout)
-		return completion{err: err, ofRefusal: verdict}
+// end reports how the execution has ended, before its caller is answered, so that a retry finds the key that way.
+// requestDigest may be empty. If another attempt was recorded first, the result has its response.
+func (x *exchange) end(facts *pb.EndRequest, requestDigest string) completion {
+	if facts.Response != nil {
+		addLine(facts.Response, requestDigestHeader, requestDigest)
 	}
-	if d == storeFailure {
-		addLine(envelope, outcomeHeader, unknownOutcome)
+	done := x.execution.end(facts, x.RecordTimeout)
+	switch {
+	case x.delivery == nil:
+	// The caller has waited for the store long enough.
+	case done.err != nil:
+		x.m.client.tasks.start(func() { x.keepDelivery() })
+	case done.verdict == Released || done.verdict == Unknown:
+		x.keepDelivery()
 	}
-	return x.execution.record(envelope, x.RecordTimeout)
+	return done
 }
 
-// recorded reports an execution whose caller gets its own response, and marks the header of that.
-func (x *exchange) recorded(header http.Header, done completion) {
-	verdict := Executed
-	if done.ofRefusal != "" {
-		verdict = done.ofRefusal
-	} else if done.err != nil || done.first != nil {
-		verdict = Unrecorded
-	}
-	x.report(verdict, done.err)
-	x.mark(header, verdict, done)
+// ended reports an execution whose caller gets its own response, and marks the header of that.
+func (x *exchange) ended(header http.Header, done completion) {
+	x.report(done.verdict, done.err)
+	x.mark(header, done.verdict, done)
 }
 
-// leave ends an execution without a record, before its caller is answered, so that a retry finds the key that way.
-func (x *exchange) leave(header http.Header, d Disposition, cause string) {
-	verdict, err := x.execution.leave(d, cause, x.RecordTimeout)
-	x.keepDelivery()
-	x.report(verdict, err)
-	x.mark(header, verdict, completion{})
-}
-
-// die ends an execution that has no response. A panic stops no other goroutine, so the lease runs out, unless the handler
-// has stated that nothing was executed.
-func (x *exchange) die(header http.Header, cause string) {
-	if x.execution.Disposition() == Release {
-		x.leave(header, Release, cause)
-		return
+// died is like ended, for a handler that has failed without a response.
+func (x *exchange) died(header http.Header, done completion) {
+	if done.verdict == Unknown {
+		x.report("died", nil)
+	} else {
+		x.ended(header, done)
 	}
-	_, err := x.execution.leave(Lapse, cause, x.RecordTimeout)
-	x.keepDelivery()
-	x.report("died", err)
 }
 
 // failure returns the envelope for a handler that has no response.
@@ -147,46 +126,4 @@ func markFailure(header http.Header, isFailure bool) {
 	if setIf(header, isFailure, "Idempotency-Outcome", unknownOutcome); isFailure {
 		header.Set("Stripe-Should-Retry", "false")
 	}
-}
-
-// redirectCall reserves the child key under which a 307 or 308 is stored. Such a redirect releases the key, and the
-// request that follows it takes the key for another address. A retry at the first address then differs from that.
-func (x *exchange) redirectCall() reserveCall {
-	call := x.call
-	call.key, call.wait, call.repeatable = keys.Child(call.key, "redirect "+x.path()), 0, true
-	call.kind = pb.WorkKind_WORK_KIND_UNSPECIFIED
-	return call
-}
-
-// rememberRedirect ignores failures: a retry then gets key-reused, and is not executed.
-func (x *exchange) rememberRedirect(status int, header http.Header) {
-	ctx, cancel := context.WithTimeout(context.Background(), x.RecordTimeout)
-	defer cancel()
-	if grant := x.m.client.reserve(ctx, x.redirectCall()).grant; grant != nil {
-		grant.complete(ctx, Response{Status: status, Header: header}.encode(func(name string) bool {
-			return name == "location" || x.storesHeader(name) && !strings.HasPrefix(name, "content-")
-		}))
-	}
-}
-
-// recallRedirect returns the redirect that this request got before, or else refuses it for the mismatch.
-func (x *exchange) recallRedirect(ctx context.Context, mismatch error) (*pb.Replay, *Refusal) {
-	call := x.redirectCall()
-	// A Reserve alone would leave a record for every reused key.
-	record, err := x.m.client.Lookup(ctx, call.tenant, call.key)
-	if keepsMethod(int(record.GetEnvelope().GetStatus())) {
-		d := x.m.client.reserve(context.Background(), call)
-		if keepsMethod(int(d.replay.GetEnvelope().GetStatus())) {
-			x.epoch = d.epoch
-			return d.replay, nil
-		}
-		if err = d.err; d.grant != nil {
-			d.grant.drop()
-		}
-	}
-	// After a restore every absent key gets grant-unknown, which must not turn the refusal into a 500.
-	if failure, ok := err.(*Error); ok && failure.Code != "grant-unknown" {
-		return nil, x.refuse(failure)
-	}
-	return nil, x.refuse(mismatch)
 }

@@ -3,7 +3,6 @@ package holdfast
 import (
 	"bufio"
 	"cmp"
-	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -30,8 +29,8 @@ type recorderState int
 
 const (
 	holding  recorderState = iota // Nothing was recorded or sent.
-	relaying                      // The response is passed on as it comes. The key is kept while the handler runs, and ends when it returns.
-	passing                       // The outcome was recorded, and the rest is passed on.
+	relaying                      // The response is passed on as it comes. Its ending is reported when the handler returns.
+	passing                       // The ending was reported, and the rest is passed on.
 	replaced                      // Another attempt was recorded first, and its response was sent.
 	closed                        // The handler has ended. A framework may still write an error page.
 )
@@ -42,6 +41,7 @@ type recorder struct {
 	x         *exchange
 	execution *Execution
 	upload    *upload
+	outer     http.Header // What outer middleware has set.
 	live      http.Header // What the handler changes. Timers never touch it.
 
 	outerBefore progress
@@ -54,7 +54,7 @@ type recorder struct {
 	status  int
 	header  http.Header // As it was when the status was written.
 	length  int64       // Content-Length, or -1.
-	judged  judgement
+	arrived uploadState // As it was when the status was written.
 	body    []byte
 	share   memory.Share
 	flushed bool
@@ -71,7 +71,10 @@ type recorder struct {
 }
 
 func newRecorder(x *exchange, execution *Execution, upload *upload, w wrapper) *recorder {
-	return &recorder{wrapper: w, x: x, execution: execution, upload: upload, live: w.Header().Clone(), outerBefore: w.outerProgress()}
+	return &recorder{
+		wrapper: w, x: x, execution: execution, upload: upload,
+		outer: w.Header(), live: w.Header().Clone(), outerBefore: w.outerProgress(),
+	}
 }
 
 // NoteError is called by holdfastgin after a handler that has left an error to outer middleware.
@@ -122,7 +125,7 @@ func (r *recorder) Write(p []byte) (int, error) {
 			}
 			return len(p), nil
 		}
-		r.overflow()
+		r.relay(sizeExceeded)
 	}
 	if r.state == replaced {
 		return 0, errReplaced
@@ -146,7 +149,7 @@ func (r *recorder) unlessCallerLeft(err error) error {
 	if err == nil || r.state != relaying || errors.Is(err, http.ErrNotSupported) {
 		return err
 	}
-	if r.length < 0 && r.disposition().keepsResponse() && r.execution.renewal.left() > 0 {
+	if r.length < 0 && !r.isGivenUp() && r.execution.renewal.left() > 0 {
 		return nil
 	}
 	r.isLost = true
@@ -201,7 +204,7 @@ func (r *recorder) finish() {
 		r.setHead(outer.status, r.ResponseWriter.Header().Clone())
 	// A handler that has given up, or whose error is still to be answered, has not succeeded.
 	case r.isCancelled:
-		r.x.leave(r.live, cmp.Or(r.execution.Disposition(), Lapse), causeTimeout)
+		r.x.ended(r.live, r.endWithoutResponse(&pb.EndRequest{}))
 		r.setOuterHeader(r.live)
 		return
 	case r.hasError:
@@ -212,21 +215,15 @@ func (r *recorder) finish() {
 		r.awaitErrorPage()
 		return
 	}
-	if r.begin(http.StatusOK); r.state == holding && !r.isShort() {
-		r.judged = r.x.judgeBody(r.judged, r.body)
-	}
-	switch disposition := r.disposition(); {
+	switch r.begin(http.StatusOK); {
 	case r.state == relaying:
 		r.endRelay(!r.isCancelled && !r.isLost && r.written >= r.length && !(r.hasError && r.status < 400))
 	case r.state != holding:
-	case !disposition.keepsResponse():
-		r.leave(disposition, r.cause(r.status))
-		r.send(passing)
 	case r.isShort():
-		r.leave(Lapse, causeDisconnect)
+		r.x.ended(r.header, r.end(factsOfBreak()))
 		r.send(passing)
 	default:
-		r.record()
+		r.record(r.facts(""))
 	}
 	if r.state != replaced {
 		r.copyTrailers()
@@ -250,26 +247,23 @@ func (r *recorder) fail(needsStatus bool) {
 		r.stream()
 	}
 	switch {
-	case r.state == holding && r.status == 0 && r.storesPanic():
-		r.x.recorded(r.ResponseWriter.Header(), r.x.keep(storeFailure, r.x.failure(0), r.upload.digest()))
-	case r.state == relaying && r.isAbandonedDownload() && r.disposition().keepsResponse():
+	case r.state == relaying && r.isAbandonedDownload():
 		r.endRelay(false)
 		r.x.report("failed-late", nil)
 	case r.state == relaying:
-		r.x.die(http.Header{}, causeDisconnect)
+		r.x.died(http.Header{}, r.end(factsOfBreak()))
 	case r.state == holding:
-		r.x.die(r.ResponseWriter.Header(), r.cause(0))
+		var response *pb.Envelope
+		if r.status == 0 {
+			response = r.x.failure(0)
+		}
+		r.x.died(r.ResponseWriter.Header(), r.endWithoutResponse(r.x.factsOfPanic(response)))
 		if needsStatus {
 			r.ResponseWriter.WriteHeader(http.StatusInternalServerError)
 		}
 	default:
 		r.x.report("failed-late", nil)
 	}
-}
-
-// storesPanic is false for a handler that was cancelled, or lacks a part of its request.
-func (r *recorder) storesPanic() bool {
-	return r.x.mayStorePanic(false) && !r.isCancelled && !r.upload.brokeBefore(http.StatusInternalServerError)
 }
 
 // awaitErrorPage leaves the ending to the status that Echo writes after all middleware has returned. A handler that has
@@ -293,39 +287,33 @@ func (r *recorder) endWithError(status int, header http.Header) {
 		r.errorPage.Stop()
 		r.errorPage = nil
 	}
-	disposition := r.execution.Disposition()
+	facts := r.x.factsOf(&pb.Envelope{Status: http.StatusOK}, nil)
 	switch {
-	case disposition == Release || disposition == Lapse:
 	case status >= http.StatusBadRequest:
-		disposition = cmp.Or(disposition, r.x.judge(status, header, nil, r.upload).disposition)
-	case r.storesPanic():
-		disposition, status = storeFailure, 0
-	default:
-		disposition = r.x.dispositionOfUnknownEffect()
-	}
-	if disposition.keepsResponse() {
-		r.x.recorded(header, r.x.keep(disposition, r.x.failure(status), r.upload.digest()))
-	} else {
-		cause := "exception error" // The framework does not show the error itself.
-		if status >= http.StatusBadRequest || r.execution.Disposition() != ByOutcome {
-			cause = r.cause(cmp.Or(status, http.StatusOK))
+		facts = r.x.factsOf(r.x.failure(status), header)
+	case !r.isGivenUp():
+		facts = r.x.factsOf(r.x.failure(0), nil)
+		facts.Exception = "error" // The framework does not show the error itself.
+		// OnFailure vouches only for the statuses that a handler chooses.
+		if r.x.OnFailure == Release {
+			facts.OnFailure = pb.OnFailure_ON_FAILURE_UNSPECIFIED
 		}
-		r.x.leave(header, disposition, cause)
 	}
+	r.x.ended(header, r.endWithoutResponse(facts))
 }
 
-// cause says why the attempt has no outcome. The status is 0 after a panic.
-func (r *recorder) cause(status int) string {
-	switch {
-	case r.upload.brokeBefore(status):
-		return causeDisconnect
-	case r.isCancelled:
-		return causeTimeout
-	case status == 0:
-		return causePanic
-	default:
-		return r.execution.causeOfStatus(status)
+// endWithoutResponse is for a handler whose own response is not sent. It may have lacked a part of its request, or have
+// been cancelled.
+func (r *recorder) endWithoutResponse(facts *pb.EndRequest) completion {
+	if r.arrived = r.upload.state(); r.isCancelled && r.arrived == uploadIntact {
+		facts.Interruption = pb.Interruption_INTERRUPTION_TIMEOUT
 	}
+	return r.end(facts)
+}
+
+func (r *recorder) end(facts *pb.EndRequest) completion {
+	r.arrived.addTo(facts, r.execution.Disposition())
+	return r.x.end(facts, r.upload.digest())
 }
 
 func (r *recorder) close() {
@@ -351,20 +339,16 @@ func (r *recorder) begin(status int) {
 }
 
 func (r *recorder) setHead(status int, header http.Header) {
-	r.status, r.header = status, header
-	r.judged = r.x.judge(status, header, r.ResponseWriter.Header(), r.upload)
+	r.status, r.header, r.arrived = status, header, r.upload.state()
 }
 
 func (r *recorder) onSilence() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.state == holding && int64(len(r.body)) == r.length {
-		r.judged = r.x.judgeBody(r.judged, r.body)
-	}
 	switch {
 	case r.state != holding || r.isShort():
-	case (r.length >= 0 || !r.allowsBody()) && r.disposition().keepsResponse():
-		r.record()
+	case r.length >= 0 || !r.allowsBody():
+		r.record(r.facts(""))
 	default:
 		r.stream()
 	}
@@ -372,38 +356,33 @@ func (r *recorder) onSilence() {
 
 func (r *recorder) stream() { r.relay(streaming) }
 
-func (r *recorder) overflow() {
-	r.hash = sha256.New()
-	r.hash.Write(r.body)
-	r.relay(sizeExceeded)
-}
-
-// relay records nothing yet, because the handler may fail before it has done its work.
+// relay passes the response on as it comes. A success is reported only at its end, because the handler may send its head
+// before it has done its work. The head of any other response says what the store has decided.
 func (r *recorder) relay(reason string) {
-	r.reason, r.written = reason, int64(len(r.body))
-	if d := r.disposition(); d == Store || d == storeFailure {
-		r.x.mark(r.header, Executed, completion{unavailable: reason, isFailure: d == storeFailure})
-	} else {
-		r.x.mark(r.header, Unknown, completion{})
+	if r.status/100 != 2 || r.isGivenUp() {
+		r.record(r.facts(reason))
+		return
 	}
+	if reason == sizeExceeded {
+		r.hash = sha256.New()
+		r.hash.Write(r.body)
+	}
+	r.reason, r.written = reason, int64(len(r.body))
+	r.x.mark(r.header, Executed, completion{unavailable: reason})
+	// Sending the head replaces the headers of the outer writer.
+	r.outer = r.outer.Clone()
 	r.send(relaying)
 }
 
 // endRelay ends the execution of a response that was passed on. isWhole says whether the handler has ended its body.
 func (r *recorder) endRelay(isWhole bool) {
-	disposition := r.disposition()
-	switch {
-	case !disposition.keepsResponse():
-		r.leave(disposition, r.cause(r.status))
-	case !isWhole && !r.isAbandonedDownload():
-		r.leave(Lapse, causeDisconnect)
-	default:
-		var digest string
-		if isWhole && r.hash != nil {
-			digest = fmt.Sprintf("%x", r.hash.Sum(nil))
-		}
-		r.x.recorded(http.Header{}, r.x.keep(disposition, encodeOutcome(r.status, r.reason, digest), r.upload.digest()))
+	facts := r.facts(r.reason)
+	if isWhole && r.hash != nil {
+		facts.BodySha256 = r.hash.Sum(nil)
+	} else if !isWhole && !r.isAbandonedDownload() {
+		facts = factsOfBreak()
 	}
+	r.x.ended(http.Header{}, r.end(facts))
 }
 
 // isAbandonedDownload reports whether the caller has left a body whose length was declared, and whose work is so done.
@@ -411,11 +390,9 @@ func (r *recorder) isAbandonedDownload() bool {
 	return r.reason == sizeExceeded && r.length >= 0 && r.isLost
 }
 
-// record records a response that was held, and sends the one that retries get.
-func (r *recorder) record() {
-	ctx, cancel := context.WithTimeout(context.Background(), r.x.RecordTimeout)
-	defer cancel()
-	done := r.x.revealCookies(ctx, r.x.keep(r.disposition(), r.envelope(), r.upload.digest()))
+// record reports a response whose head is still held, and sends the one that retries get.
+func (r *recorder) record(facts *pb.EndRequest) {
+	done := r.end(facts)
 	if result := done.result(Response{}); result.Verdict == Replayed {
 		r.state = replaced
 		r.x.replayed(result.Header, done.first)
@@ -423,34 +400,48 @@ func (r *recorder) record() {
 		result.ServeHTTP(r.ResponseWriter, nil)
 		return
 	}
-	r.x.recorded(r.header, done)
+	r.x.ended(r.header, done)
 	r.send(passing)
 }
 
-func (r *recorder) leave(disposition Disposition, cause string) {
-	header := r.header.Clone()
-	r.x.leave(r.header, disposition, cause)
-	if disposition == Release && keepsMethod(r.status) {
-		r.x.rememberRedirect(r.status, header)
+// facts describes the response. unavailable says why the recorder lacks its body, or is empty.
+func (r *recorder) facts(unavailable string) *pb.EndRequest {
+	envelope := r.envelope()
+	if unavailable == "" {
+		envelope.Body = r.body
 	}
+	if unavailable == "" && !r.x.isPartial() {
+		r.x.checkStoredHeaders(r.header, r.outer)
+		envelope.Headers = append(envelope.Headers, r.x.storedCookies(r.header, r.outer)...)
+	}
+	header := r.header
+	// Outer middleware may set this before it compresses what the handler writes.
+	if r.isInherited("Content-Encoding") {
+		header = header.Clone()
+		header.Del("Content-Encoding")
+	}
+	facts := r.x.factsOf(envelope, header)
+	if unavailable == "" && r.x.isPartial() {
+		digest := sha256.Sum256(r.body)
+		unavailable, facts.BodySha256 = sizeExceeded, digest[:]
+	}
+	facts.Unavailable = cmp.Or(unavailable, facts.Unavailable)
+	return facts
 }
 
-// envelope omits the headers that outer middleware had set, such as those of CORS: it sets them again for each retry.
+// envelope has status and headers. It omits those that outer middleware had set, such as those of CORS: that sets them
+// again for each retry.
 func (r *recorder) envelope() *pb.Envelope {
-	if r.x.isPartial() {
-		return encodeOutcome(r.status, sizeExceeded, fmt.Sprintf("%x", sha256.Sum256(r.body)))
-	}
-	outer := r.ResponseWriter.Header()
-	r.x.checkStoredHeaders(r.header, outer)
-	isWebCall := webTypeOf(r.status, r.header) != ""
-	envelope := Response{r.status, r.header, r.body}.encode(func(name string) bool {
-		inherited := len(outer.Values(name)) > 0 && slices.Equal(outer.Values(name), r.header.Values(name))
+	isWebCall := isWebCall(r.header)
+	return Response{Status: r.status, Header: r.header}.encode(func(name string) bool {
 		// A trailer that is set before the status is among the headers, under a name with a colon.
-		isStored := r.x.storesHeader(name) && !inherited && httpguts.ValidHeaderFieldName(name)
+		isStored := r.x.storesHeader(name) && !r.isInherited(name) && httpguts.ValidHeaderFieldName(name)
 		return name == "content-type" || isWebCall && slices.Contains(webHeaders, name) || isStored
 	})
-	envelope.Headers = append(envelope.Headers, r.x.storedCookies(r.header, outer)...)
-	return envelope
+}
+
+func (r *recorder) isInherited(name string) bool {
+	return len(r.outer.Values(name)) > 0 && slices.Equal(r.outer.Values(name), r.header.Values(name))
 }
 
 // send passes on what was held. If the caller is gone, the handler's next write says so.
@@ -483,8 +474,10 @@ func (r *recorder) setOuterHeader(header http.Header) {
 	maps.Copy(outer, header)
 }
 
-func (r *recorder) disposition() Disposition {
-	return cmp.Or(r.execution.Disposition(), r.judged.disposition)
+// isGivenUp reports whether the handler has stated that its response is not to be stored.
+func (r *recorder) isGivenUp() bool {
+	disposition := r.execution.Disposition()
+	return disposition == Release || disposition == Lapse
 }
 
 func (r *recorder) isShort() bool { return int64(len(r.body)) < r.length }

@@ -16,6 +16,7 @@ const minRenewalPause = 5 * time.Millisecond
 type renewal struct {
 	grant   *Grant
 	limit   atomic.Pointer[time.Time]
+	steps   atomic.Uint64 // Counts the starts and the ends of extensions, so it is odd during one.
 	stop    context.CancelFunc
 	stopped chan struct{} // Closed when no extension is in flight any more.
 }
@@ -36,7 +37,7 @@ func (r *renewal) run(ctx context.Context) {
 	defer close(r.stopped)
 	g := r.grant
 	// Under a stale grant the work continues, since it cannot be aborted safely, and its outcome is reported.
-	for err := error(nil); err != ErrStale; err = g.Extend(context.Background(), g.Lease) {
+	for err := error(nil); err != ErrStale; err = r.extend(g.Lease, "") {
 		// After a third of the lease there is time for two more tries and a slow answer.
 		pause := g.Remaining() - g.Lease*2/3
 		if err != nil {
@@ -48,48 +49,53 @@ func (r *renewal) run(ctx context.Context) {
 			return
 		}
 		if r.left() <= 0 {
-			g.warnIfHolds(causeTimeout)
-			r.report(context.Background(), causeTimeout)
+			r.reportTimeout()
 			return
 		}
 	}
 }
 
-// endWith sets a last lease. It waits for an extension in flight, which would replace that.
-func (r *renewal) endWith(ctx context.Context, lease time.Duration, cause string) error {
-	r.stop()
-	r.grant.warnIfHolds(cause)
-	select {
-	case <-r.stopped:
-		return r.grant.extend(ctx, lease, cause)
-	case <-ctx.Done():
-		return abandoned(ctx, true)
-	}
+func (r *renewal) extend(lease time.Duration, cause string) error {
+	r.steps.Add(1)
+	defer r.steps.Add(1)
+	return r.grant.extend(context.Background(), lease, cause)
 }
 
-// runOut is like endWith, and leaves the end of the lease where it is.
-func (r *renewal) runOut(ctx context.Context, cause string) {
-	r.stop()
-	r.grant.warnIfHolds(cause)
-	select {
-	case <-r.stopped:
-		r.report(ctx, cause)
-	case <-ctx.Done():
+// reportTimeout leaves the end of the lease where it is. After a failure the key lapses without its cause.
+func (r *renewal) reportTimeout() {
+	const cause = "timeout"
+	if r.grant.Holds {
+		r.grant.warnOfHold(cause)
 	}
-}
-
-// report ignores a failure: the key lapses without its cause.
-func (r *renewal) report(ctx context.Context, cause string) {
 	if left := r.grant.Remaining(); left > 0 {
-		r.grant.extend(ctx, max(left, minLease), cause)
+		r.extend(max(left, minLease), cause)
 	}
+}
+
+// watch returns a function that reports whether an extension has been in flight since this call.
+func (r *renewal) watch() (hasExtended func() bool) {
+	before := r.steps.Load()
+	return func() bool { return before%2 == 1 || r.steps.Load() != before }
+}
+
+// stopAndWait waits for an extension in flight, which would replace a lease that is set next.
+func (r *renewal) stopAndWait() {
+	r.stop()
+	<-r.stopped
 }
 
 // extendToLimit makes the lease last for work that may continue, even if this process ends.
 func (r *renewal) extendToLimit(ctx context.Context) {
-	if lease := min(r.left(), maxLease); lease > max(r.grant.Remaining(), minLease) {
-		if err := r.endWith(ctx, lease, ""); err != nil && err != ErrStale {
-			r.grant.client.log.Warn("the lease of an unfinished execution was not extended", "error", err)
-		}
+	lease := min(r.left(), maxLease)
+	if lease <= max(r.grant.Remaining(), minLease) {
+		return
+	}
+	r.stop()
+	select {
+	case <-r.stopped:
+	case <-ctx.Done():
+	}
+	if err := r.grant.Extend(ctx, lease); err != nil && err != ErrStale {
+		r.grant.client.log.Warn("the lease of an unfinished execution was not extended", "error", err)
 	}
 }

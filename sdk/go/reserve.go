@@ -170,7 +170,8 @@ type reserveCall struct {
 	correlationID          string
 	fingerprint            *pb.Fingerprint
 	lease, retention, wait time.Duration
-	caller                 []byte // Nil if the key belongs to nobody.
+	sender                 *pb.Sender // Nil if the key belongs to nobody.
+	fields                 []field    // What sender has the digests of.
 	shared, repeatable     bool
 	kind                   pb.WorkKind
 	// Nothing is executed if the call fails, so a grant that the call leaves behind can be released.
@@ -193,8 +194,8 @@ type decision struct {
 func (call reserveCall) request() *pb.ReserveRequest {
 	request := &pb.ReserveRequest{
 		Tenant: call.tenant, Key: call.key, Endpoint: call.endpoint, Fingerprint: call.fingerprint,
-		Nonce: []byte(rand.Text()), ClientVersion: call.client, WaitMs: new(rpc.Millis(call.wait)),
-		Caller: call.caller, Shared: call.shared, Repeatable: call.repeatable, CorrelationId: call.correlationID,
+		Nonce: []byte(rand.Text()), ClientVersion: call.client,
+		Sender: call.sender, Shared: call.shared, Repeatable: call.repeatable, CorrelationId: call.correlationID,
 		Kind: call.kind,
 	}
 	if call.lease != 0 {
@@ -211,9 +212,8 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	if call.passesGate {
 		ctx = rpc.FailingOpen(ctx)
 	}
-	answer, failure := c.cluster.Call(ctx, call.tenant, call.key,
-		&pb.SessionCall{Traceparent: call.traceparent, Call: &pb.SessionCall_Reserve{Reserve: request}})
-	if failure != nil && !failure.Definite && call.failsClosed {
+	answer, failure := c.sendReserve(ctx, call, request)
+	if failure != nil && (!failure.Definite || answer.HasLostSend) && call.failsClosed {
 		c.cluster.Withdraw(request)
 	}
 	err := errorOf(ctx, failure)
@@ -231,12 +231,15 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	if answer.HasLostSend && call.failsClosed && response.GetGranted() == nil && response.GetReplay() == nil {
 		c.cluster.Withdraw(request)
 	}
+	if advice := response.GetOtherCaller().GetAdvice(); advice != "" && c.advice.TakeTurn("other caller at "+call.endpoint) {
+		c.log.Warn("a request was refused, because its key belongs to another caller", "endpoint", call.endpoint, "advice", advice)
+	}
 	if epoch := response.GetEpoch(); epoch != nil {
 		d.epoch = fmt.Sprintf("%s/%d=%d", epoch.Home, epoch.Partition, epoch.Epoch)
 	}
 	if granted := response.GetGranted(); granted != nil {
 		d.grant = c.newGrant(call.tenant, call.key, granted, answer.Sent)
-		d.grant.retention, d.grant.traceparent = call.retention, call.traceparent
+		d.grant.kind, d.grant.retention, d.grant.traceparent = call.kind, call.retention, call.traceparent
 		if answer.HasLostSend {
 			d.grant.lostReserve = proto.CloneOf(request)
 		}
@@ -244,4 +247,23 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 		d.err = errorOfOutcome(response)
 	}
 	return d
+}
+
+// sendReserve answers the question of a store that needs one digest of several fields. Both calls have one nonce, so a
+// lost send of the first one must not be withdrawn before the second has ended.
+func (c *Client) sendReserve(ctx context.Context, call reserveCall, request *pb.ReserveRequest) (rpc.Answer, *rpc.Failure) {
+	send := func() (rpc.Answer, *rpc.Failure) {
+		request.WaitMs = new(rpc.Millis(call.wait))
+		return c.cluster.Call(ctx, call.tenant, call.key,
+			&pb.SessionCall{Traceparent: call.traceparent, Call: &pb.SessionCall_Reserve{Reserve: request}})
+	}
+	first, failure := send()
+	names := first.GetReserve().GetOtherCaller().GetDigestFields()
+	if len(names) == 0 || call.sender == nil {
+		return first, failure
+	}
+	call.sender.JointDigest = jointDigest(call.key, call.fields, names)
+	second, failure := send()
+	second.HasLostSend = second.HasLostSend || first.HasLostSend
+	return second, failure
 }

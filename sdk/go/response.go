@@ -46,8 +46,8 @@ var neverStored = strings.Fields(`b3 connection content-length date keep-alive p
 
 // Headers with these endings hand out a credential. Whoever may look up keys could act as the caller with one.
 var credentialEndings = strings.Fields(`access-token api-key api-token auth-token authorization csrf-token id-token jwt
-	private-token refresh-token secret security-token session-id session-token set-cookie subject-token vault-token x-token
-	xsrf-token`)
+	private-token refresh-token secret security-token session-id session-token set-cookie set-cookie2 subject-token
+	vault-token x-token xsrf-token`)
 
 // Response is what every retry of a key gets.
 type Response struct {
@@ -88,25 +88,13 @@ func (r Response) encode(keeps func(name string) bool) *pb.Envelope {
 	return &pb.Envelope{Status: uint32(cmp.Or(r.Status, http.StatusOK)), Headers: lines(r.Header, keeps), Body: r.Body}
 }
 
-// encodeOutcome returns the envelope of a response of which only the status is stored. sha256 may be empty.
-func encodeOutcome(status int, reason, sha256 string) *pb.Envelope {
-	envelope := &pb.Envelope{Status: uint32(status), Headers: []*pb.Header{{Name: unavailableHeader, Value: []byte(reason)}}}
-	if sha256 != "" {
-		envelope.Headers = append(envelope.Headers, &pb.Header{Name: sha256Header, Value: []byte(sha256)})
-	}
-	return envelope
-}
-
 // withoutResponse returns the outcome of an envelope that the store refuses. That always fits.
 func withoutResponse(envelope *pb.Envelope) *pb.Envelope {
-	status := int(envelope.Status)
-	if status < 100 || status > 599 {
-		status = http.StatusOK
+	outcome := &pb.Envelope{Status: envelope.Status}
+	if outcome.Status < 100 || outcome.Status > 599 {
+		outcome.Status = http.StatusOK
 	}
-	outcome := encodeOutcome(status, sizeExceeded, "")
-	for _, name := range []string{outcomeHeader, requestDigestHeader} {
-		addLine(outcome, name, valueOf(envelope, name))
-	}
+	addLine(outcome, unavailableHeader, sizeExceeded)
 	return outcome
 }
 
@@ -167,10 +155,14 @@ func lines(header http.Header, keeps func(name string) bool) []*pb.Header {
 
 func anyHeader(string) bool { return true }
 
-func isNeverStored(name string) bool {
+func isNeverStored(name string) bool { return isReserved(name) || slices.Contains(neverStored, name) }
+
+// isReserved reports whether a header is one of the protocol's own.
+func isReserved(name string) bool {
 	switch name[:strings.IndexByte(name, '-')+1] {
 	case "holdfast-", "idempotency-", "idempotent-", "repeatability-":
 		return true
+	default:
+		return false
 	}
-	return slices.Contains(neverStored, name)
 }

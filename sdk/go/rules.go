@@ -14,7 +14,7 @@ const keyHeader = "Idempotency-Key"
 
 // unknownContract applies while that of an endpoint was never fetched.
 var unknownContract = &pb.Contract{
-	Stage: "optional", Fail: "closed", OnLapse: "hold", HoldByDefault: true,
+	Stage: "optional", Fail: "closed",
 	RetentionMs: uint64((3 * day).Milliseconds()), MaxBodyBytes: defaultBodyBytes,
 	Headers: []string{"*"},
 }

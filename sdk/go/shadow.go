@@ -8,22 +8,29 @@ import (
 	"sync"
 	"time"
 
-	"holdfast.invalid/holdfast/internal/memory"
+	pb "holdfast.invalid/holdfast/holdfastv1"
 )
 
 // shadow finds the would-be verdict of a request at [StageObserve], in the background. It uses a key of its own, so
 // nothing from this stage is replayed once the endpoint is protected.
 type shadow struct {
 	x      *exchange
-	ending chan Disposition
+	ending chan observation
 
 	mu      sync.Mutex
 	copying bool
 	body    []byte
 }
 
+// observation is the head of an observed response. After a panic it is the zero value.
+type observation struct {
+	response *pb.Envelope
+	header   http.Header
+	upload   uploadState
+}
+
 func (x *exchange) newShadow() *shadow {
-	s := &shadow{x: x, ending: make(chan Disposition, 1), copying: x.m.observed.take()}
+	s := &shadow{x: x, ending: make(chan observation, 1), copying: x.m.observed.take()}
 	if !s.copying {
 		x.report("unseen", nil)
 	}
@@ -43,8 +50,7 @@ func (s *shadow) receive(chunk []byte, last bool) {
 	}
 }
 
-// run calls the handler, which returns the disposition of its response.
-func (s *shadow) run(handler func() Disposition) {
+func (s *shadow) run(handler func() observation) {
 	defer func() {
 		close(s.ending)
 		s.mu.Lock()
@@ -61,12 +67,11 @@ func (s *shadow) run(handler func() Disposition) {
 func (s *shadow) observe() {
 	x := s.x
 	defer x.m.observed.free()
-	if refusal := x.describe(s.body); refusal != nil {
+	if refusal := x.describe(fmt.Sprintf("observed.%x", sha256.Sum256([]byte(x.key))), s.body); refusal != nil {
 		x.refuse(refusal)
 		return
 	}
-	x.call.key, x.call.wait, x.call.retention = fmt.Sprintf("observed.%x", sha256.Sum256([]byte(x.key))), 0, 0
-	x.call.repeatable = true
+	x.call.wait, x.call.retention = 0, 0
 	switch d := x.m.client.reserve(context.Background(), x.call); {
 	case d.err != nil && refusalOf(d.err).Code == CodeOtherCaller:
 		x.refuse(keyReused())
@@ -81,55 +86,28 @@ func (s *shadow) observe() {
 
 // follow holds the grant while the handler runs, and ends it as protection would.
 func (s *shadow) follow(grant *Grant) (Verdict, error) {
-	defer renew(grant, s.x.WorkLimit).stop()
-	var disposition Disposition
+	// No caller waits for the key, so an operator need not look at it.
+	grant.isQuiet.Store(true)
+	renewal := renew(grant, s.x.WorkLimit)
+	defer renewal.stop()
+	var seen observation
 	select {
-	case disposition = <-s.ending:
+	case seen = <-s.ending:
 	case <-time.After(s.x.WorkLimit):
-	}
-	switch disposition {
-	case Store, storeFailure:
-		if err := grant.complete(context.Background(), encodeOutcome(http.StatusOK, sizeExceeded, "")).err; err != nil {
-			return Unrecorded, err
-		}
-		return Executed, nil
-	case Release, lapseNow, storeForCaller:
-		return Released, grant.Release(context.Background())
-	case Lapse, holdNow:
-		return Unknown, nil
-	default:
 		return "died", nil
 	}
-}
-
-// observedWriter passes a response on as it comes, and judges it as a recorder would.
-type observedWriter struct {
-	statusWriter
-	x      *exchange
-	judged judgement
-	body   []byte // A copy, only while the judgement needs it.
-	share  memory.Share
-}
-
-func newObservedWriter(x *exchange, upload *upload, outer wrapper) *observedWriter {
-	w, before := &observedWriter{wrapper: outer, x: x}, outer.Header().Clone()
-	w.beforeHeader = func() { w.judged = x.judge(w.status, w.Header(), before, upload) }
-	return w
-}
-
-func (w *observedWriter) Write(p []byte) (int, error) {
-	switch w.begin(http.StatusOK); {
-	case w.judged.unreadWebType == "":
-	case len(w.body)+len(p) <= w.x.maxResponseBytes() && w.x.m.responses.Take(&w.share, len(p)):
-		w.body = append(w.body, p...)
-	default:
-		w.judged.unreadWebType, w.body = "", nil
-		w.x.m.responses.Free(&w.share)
+	var facts *pb.EndRequest
+	if seen.response == nil {
+		facts = s.x.factsOfPanic(s.x.failure(0))
+	} else {
+		facts = s.x.factsOf(seen.response, seen.header)
 	}
-	return w.statusWriter.Write(p)
-}
-
-func (w *observedWriter) disposition() Disposition {
-	w.begin(http.StatusOK)
-	return w.x.judgeBody(w.judged, w.body).disposition
+	facts.Response.Body, facts.Unavailable = nil, sizeExceeded
+	seen.upload.addTo(facts, ByOutcome)
+	renewal.stopAndWait()
+	done := grant.end(facts)
+	if seen.response == nil && done.verdict == Unknown {
+		return "died", nil
+	}
+	return done.verdict, done.err
 }

@@ -149,6 +149,9 @@ func isFinal(response *http.Response, isRetry bool) bool {
 	switch {
 	case header.Get("Idempotency-Outcome") == unknownOutcome:
 		return false
+	// The key would replay it, even to a request whose credentials were corrected.
+	case status == http.StatusForbidden && isStored(header):
+		return true
 	// These may refuse the caller before the key is looked at, so they say nothing about an earlier send.
 	case status == http.StatusUnauthorized || status == http.StatusForbidden || status == http.StatusProxyAuthRequired:
 		return !isRetry
@@ -163,7 +166,7 @@ func isFinal(response *http.Response, isRetry bool) bool {
 }
 
 func targetDigest(r *http.Request) [sha256.Size]byte {
-	return sha256.Sum256([]byte(r.Method + " " + r.URL.String() + credentialsOf(r.Header)))
+	return sha256.Sum256([]byte(r.Method + " " + r.URL.String() + outgoingSender(r.Header)))
 }
 
 // bodyDigest omits the boundary of a form, because each try of a retry loop encodes the form with another one.

@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -31,6 +32,8 @@ func TestARepeatedRequestTakesOverTheKeyOfOneWithoutAFinalAnswer(t *testing.T) {
 		"a stored failure":  {[]any{failure}, []string{"7", "7"}, true},
 		"a held key":        {[]any{"409\nStripe-Should-Retry: false"}, []string{"7", "7"}, true},
 		"a denied retry":    {[]any{io.EOF, 403}, []string{"7", "7", "7"}, true},
+		"a stored denial":   {[]any{io.EOF, "403\nIdempotency-Status: replayed"}, []string{"7", "7", "7"}, false},
+		"a stored 401":      {[]any{io.EOF, "401\nIdempotency-Status: replayed"}, []string{"7", "7", "7"}, true},
 		"a denial":          {[]any{403}, []string{"7", "7"}, false},
 		"two equal orders":  {[]any{201}, []string{"7", "7"}, false},
 		"after its answer":  {[]any{io.EOF, 201}, []string{"7", "7", "7"}, false},
@@ -68,6 +71,41 @@ func TestAKeyIsTakenOverOnceByTheSameCallerAndNotForEver(t *testing.T) {
 		outgoingCallOf(begin(fmt.Sprint(i))).end(nil)
 	}
 	check.Equal(t, len(u.requests), maxUnanswered)
+}
+
+func TestATryWithANewTokenOrSignatureTakesOverTheKeyOfItsCallerOnly(t *testing.T) {
+	jwt := func(claims string) string {
+		return "Bearer e30." + base64.RawURLEncoding.EncodeToString([]byte(claims)) + ".c2ln"
+	}
+	const aws = "AWS4-HMAC-SHA256 Credential="
+	for _, c := range []struct {
+		name, first, second string
+		isTaken             bool
+	}{
+		{"Authorization", jwt(`{"iss":"a","sub":"ada","jti":1}`), jwt(`{"jti":2,"sub":"ada","iss":"a"}`), true},
+		{"Authorization", jwt(`{"sub":"ada"}`), jwt(`{"sub":"bob"}`), false},
+		{"Authorization", jwt(`{"iss":"a","sub":"ada"}`), jwt(`{"iss":"b","sub":"ada"}`), false},
+		{"Authorization", jwt(`{"sub":"ada","org_id":1}`), jwt(`{"sub":"ada","org_id":2}`), false},
+		{"Authorization", jwt(`{"uid":"ada"}`), jwt(`{"uid":"bob"}`), false},
+		{"Authorization", aws + "ADA/20270109/eu, Signature=1", aws + "ADA/20270110/eu, Signature=2", true},
+		{"Authorization", aws + "ADA/20270109/eu, Signature=1", aws + "BOB/20270109/eu, Signature=1", false},
+		{"X-Signature", "1", "2", true},
+		{"X-Amz-Date", "1", "2", true},
+		{"X-Request-User", "ada", "bob", false},
+		{"X-Request-Token", "ada", "bob", false},
+		{"Grpc-Metadata-Macaroon", "ada", "bob", false},
+		{"Cookie", "session=ada", "session=bob", false},
+	} {
+		var u unanswered
+		begin := func(value string) *http.Request {
+			r := check.Must(http.NewRequest("POST", "http://bank.example/", nil))
+			r.Header = http.Header{keyHeader: {keys.New()}, c.name: {value}}
+			return u.begin(r)
+		}
+		first := begin(c.first)
+		outgoingCallOf(first).end(nil)
+		check.Equal(t, []any{c, begin(c.second).Header.Get(keyHeader) == first.Header.Get(keyHeader)}, []any{c, c.isTaken})
+	}
 }
 
 func TestASecondUnnamedCallIsSentOnlyAfterAFailure(t *testing.T) {

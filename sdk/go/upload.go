@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -12,6 +13,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
 )
 
 // upload is a request body that can still break while the handler runs, because only its compared part was
@@ -102,17 +105,37 @@ func (u *upload) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// brokeBefore is called when a response with this status begins. A limit of the application is no break: every retry
-// would meet it too.
-func (u *upload) brokeBefore(status int) bool {
+// uploadState is what a handler has met in the body of its request.
+type uploadState int
+
+const (
+	uploadIntact uploadState = iota
+	uploadFailed             // Reading has failed, perhaps at a size limit of a framework.
+	uploadCut                // The connection has failed.
+)
+
+func (u *upload) state() uploadState {
 	if u == nil || u.failure.Load() == nil {
-		return false
+		return uploadIntact
 	}
 	err := *u.failure.Load()
+	// A limit of the application is no break: every retry would meet it too.
 	if _, isLimit := errors.AsType[*http.MaxBytesError](err); isLimit {
-		return false
+		return uploadIntact
 	}
-	// The limits of frameworks have errors of their own. But many handlers answer 413 whatever the error is.
-	_, isOfNetwork := errors.AsType[net.Error](err)
-	return status != http.StatusRequestEntityTooLarge || isOfNetwork || errors.Is(err, io.ErrUnexpectedEOF) || u.caller.Err() != nil
+	if _, isOfNetwork := errors.AsType[net.Error](err); isOfNetwork || errors.Is(err, io.ErrUnexpectedEOF) || u.caller.Err() != nil {
+		return uploadCut
+	}
+	return uploadFailed
+}
+
+// addTo withholds the response to a body that was cut, unless its handler has chosen to store it. Many handlers answer
+// any error as if it were a size limit, and the retry with the whole body must not get that.
+func (s uploadState) addTo(facts *pb.EndRequest, chosen Disposition) {
+	if s != uploadIntact {
+		facts.Interruption = cmp.Or(facts.Interruption, pb.Interruption_INTERRUPTION_UPLOAD)
+	}
+	if s == uploadCut && chosen != Store {
+		facts.Response = nil
+	}
 }

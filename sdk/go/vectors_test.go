@@ -81,23 +81,13 @@ func (v vector) envelope(name string) *pb.Envelope {
 
 func (v vector) rules() rules {
 	given, contract := v.object("rules"), proto.CloneOf(unknownContract)
-	if given["severity"] == "medium" || given["severity"] == "low" {
-		contract.OnLapse = "regrant"
-	}
-	contract.HoldByDefault = contract.OnLapse == "hold" && given["severity"] != "critical" && given["on_lapse"] == nil
 	contract.RetentionMs = 3_600_000 * map[any]uint64{"critical": 168, "high": 72, "medium": 24, "low": 1}[given["severity"]]
-	contract.OnLapse = cmp.Or(given.text("on_lapse"), contract.OnLapse)
-	if given["statuses"] != nil {
-		contract.Statuses = &pb.Statuses{Statuses: as[[]uint32](given["statuses"])}
-	}
 	if given["headers"] != nil {
 		contract.Headers = strings.Fields(strings.ToLower(strings.Join(as[[]string](given["headers"]), " ")))
 	}
 	return rules{Options{
 		Stage: Stage(given.text("stage")), Profile: Profile(given.text("profile") + v.text("profile")),
-		Locked: given["in_flight"] == "locked", Pages: v.text("pages"), Repeatable: given["repeatable"] == true,
-		OnFailure: map[any]Disposition{"release": Release, "lapse": Lapse}[given["on_failure"]],
-		Key:       map[any]KeySource{"signed": GitHubWebhook("s"), "unverified": UnverifiedWebhookBody("r", "/id")}[given["webhook"]],
+		Locked: given["in_flight"] == "locked", Pages: v.text("pages"),
 	}.withDefaults(), contract}
 }
 
@@ -154,18 +144,23 @@ func TestKeyVectors(t *testing.T) {
 var senders = map[any]func(...string) KeySource{"stripe": StripeWebhook, "github": GitHubWebhook, "standard": StandardWebhook}
 
 func TestCallerVectors(t *testing.T) {
-	for member, kind := range map[string]headerKind{"secret": secretHeader, "identity": identityHeader, "neutral": neutralHeader} {
-		for _, name := range as[[]string](load("callers")[member]) {
-			check.Equal(t, []any{name, kindOf(name), kindOf(http.CanonicalHeaderKey(name))}, []any{name, kind, kind})
+	file := load("callers")
+	check.Equal(t, [][]string{omittedNames, omittedPrefixes, secretWords},
+		as[[][]string]([]any{file["omitted"], file["omitted_beginnings"], file["secret_words"]}))
+	for member, isSecret := range map[string]bool{"secret": true, "not_secret": false} {
+		for _, name := range as[[]string](file[member]) {
+			check.Equal(t, []any{name, nameOf(name).isSecret, nameOf(http.CanonicalHeaderKey(name)).isSecret}, []any{name, isSecret, isSecret})
 		}
 	}
 	each(t, "callers", "cases", func(t *testing.T, v vector) {
-		header := v.header("headers")
-		digest := func(credentials string) string {
-			return hex.EncodeToString(callerDigest(v.text("key"), hostNameOf(header), credentials))
+		header, key := v.header("headers"), v.text("key")
+		sender, digests := senderOf(key, hostOf(header), v.text("named"), fieldsOf(header)), map[string]string{}
+		for _, field := range sender.Fields {
+			digests[field.Name] = hex.EncodeToString(field.Digest)
 		}
-		check.Equal(t, []any{credentialsOf(header) != "", digest(credentialsOf(header)), digest("")},
-			[]any{v["has_credentials"], v["caller"], v["of_webhook"]})
+		check.Equal(t, digests, as[map[string]string](v["fields"]))
+		check.Equal(t, []string{string(sender.Host), hex.EncodeToString(sender.Caller)}, []string{string(latin1(v.text("host"))), v.text("caller")})
+		check.Equal(t, hex.EncodeToString(jointDigest(key, fieldsOf(header), as[[]string](v["digest_fields"]))), v.text("joint_digest"))
 	})
 }
 
@@ -233,23 +228,6 @@ func TestAdmissionVectors(t *testing.T) {
 	})
 }
 
-func TestEndingVectors(t *testing.T) {
-	names := map[Disposition]string{
-		Store: "stored", storeFailure: "stored_failure", storeForCaller: "refused", Release: "released", lapseNow: "failed", Lapse: "lapses",
-	}
-	each(t, "endings", "statuses", func(t *testing.T, v vector) {
-		r, a := v.rules(), answer{invitesRetry: v["retry_after"] == true, hasCredentials: v["credentials"] == true}
-		for _, name := range names {
-			for _, span := range as[[][2]int](v[name]) {
-				for a.status = span[0]; a.status <= span[1]; a.status++ {
-					check.Equal(t, []any{a.status, names[r.dispositionOf(a)]}, []any{a.status, name})
-				}
-			}
-		}
-	})
-	check.Equal(t, statusOfCode[:], as[[]int](load("endings")["grpc_statuses"]))
-}
-
 func TestProblemVectors(t *testing.T) {
 	each(t, "problems", "cases", func(t *testing.T, v vector) {
 		with := v.object("with")
@@ -282,10 +260,6 @@ func TestProblemVectors(t *testing.T) {
 func TestEnvelopeVectors(t *testing.T) {
 	each(t, "envelopes", "responses", func(t *testing.T, v vector) {
 		stored := verbatim(v.envelope("response")).encode(v.rules().storesHeader)
-		check.Equal(t, verbatim(stored), verbatim(v.envelope("envelope")))
-	})
-	each(t, "envelopes", "outcomes", func(t *testing.T, v vector) {
-		stored := encodeOutcome(int(v.number("status")), v.text("reason"), v.text("sha256"))
 		check.Equal(t, verbatim(stored), verbatim(v.envelope("envelope")))
 	})
 	each(t, "envelopes", "decoded", func(t *testing.T, v vector) {

@@ -73,6 +73,159 @@ func (WorkKind) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{0}
 }
 
+type Interruption int32
+
+const (
+	Interruption_INTERRUPTION_UNSPECIFIED Interruption = 0
+	Interruption_INTERRUPTION_TIMEOUT     Interruption = 1
+	Interruption_INTERRUPTION_DISCONNECT  Interruption = 2
+	Interruption_INTERRUPTION_UPLOAD      Interruption = 3
+)
+
+// Enum value maps for Interruption.
+var (
+	Interruption_name = map[int32]string{
+		0: "INTERRUPTION_UNSPECIFIED",
+		1: "INTERRUPTION_TIMEOUT",
+		2: "INTERRUPTION_DISCONNECT",
+		3: "INTERRUPTION_UPLOAD",
+	}
+	Interruption_value = map[string]int32{
+		"INTERRUPTION_UNSPECIFIED": 0,
+		"INTERRUPTION_TIMEOUT":     1,
+		"INTERRUPTION_DISCONNECT":  2,
+		"INTERRUPTION_UPLOAD":      3,
+	}
+)
+
+func (x Interruption) Enum() *Interruption {
+	p := new(Interruption)
+	*p = x
+	return p
+}
+
+func (x Interruption) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Interruption) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_v1_reservations_proto_enumTypes[1].Descriptor()
+}
+
+func (Interruption) Type() protoreflect.EnumType {
+	return &file_holdfast_v1_reservations_proto_enumTypes[1]
+}
+
+func (x Interruption) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Interruption.Descriptor instead.
+func (Interruption) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{1}
+}
+
+type Disposition int32
+
+const (
+	Disposition_DISPOSITION_UNSPECIFIED Disposition = 0
+	Disposition_DISPOSITION_STORED      Disposition = 1
+	Disposition_DISPOSITION_RELEASED    Disposition = 2
+	Disposition_DISPOSITION_LAPSES      Disposition = 3
+)
+
+// Enum value maps for Disposition.
+var (
+	Disposition_name = map[int32]string{
+		0: "DISPOSITION_UNSPECIFIED",
+		1: "DISPOSITION_STORED",
+		2: "DISPOSITION_RELEASED",
+		3: "DISPOSITION_LAPSES",
+	}
+	Disposition_value = map[string]int32{
+		"DISPOSITION_UNSPECIFIED": 0,
+		"DISPOSITION_STORED":      1,
+		"DISPOSITION_RELEASED":    2,
+		"DISPOSITION_LAPSES":      3,
+	}
+)
+
+func (x Disposition) Enum() *Disposition {
+	p := new(Disposition)
+	*p = x
+	return p
+}
+
+func (x Disposition) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Disposition) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_v1_reservations_proto_enumTypes[2].Descriptor()
+}
+
+func (Disposition) Type() protoreflect.EnumType {
+	return &file_holdfast_v1_reservations_proto_enumTypes[2]
+}
+
+func (x Disposition) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Disposition.Descriptor instead.
+func (Disposition) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{2}
+}
+
+type OnFailure int32
+
+const (
+	OnFailure_ON_FAILURE_UNSPECIFIED OnFailure = 0
+	OnFailure_ON_FAILURE_RELEASE     OnFailure = 1
+	OnFailure_ON_FAILURE_LAPSE       OnFailure = 2
+)
+
+// Enum value maps for OnFailure.
+var (
+	OnFailure_name = map[int32]string{
+		0: "ON_FAILURE_UNSPECIFIED",
+		1: "ON_FAILURE_RELEASE",
+		2: "ON_FAILURE_LAPSE",
+	}
+	OnFailure_value = map[string]int32{
+		"ON_FAILURE_UNSPECIFIED": 0,
+		"ON_FAILURE_RELEASE":     1,
+		"ON_FAILURE_LAPSE":       2,
+	}
+)
+
+func (x OnFailure) Enum() *OnFailure {
+	p := new(OnFailure)
+	*p = x
+	return p
+}
+
+func (x OnFailure) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (OnFailure) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_v1_reservations_proto_enumTypes[3].Descriptor()
+}
+
+func (OnFailure) Type() protoreflect.EnumType {
+	return &file_holdfast_v1_reservations_proto_enumTypes[3]
+}
+
+func (x OnFailure) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use OnFailure.Descriptor instead.
+func (OnFailure) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{3}
+}
+
 type Recorded int32
 
 const (
@@ -109,11 +262,11 @@ func (x Recorded) String() string {
 }
 
 func (Recorded) Descriptor() protoreflect.EnumDescriptor {
-	return file_holdfast_v1_reservations_proto_enumTypes[1].Descriptor()
+	return file_holdfast_v1_reservations_proto_enumTypes[4].Descriptor()
 }
 
 func (Recorded) Type() protoreflect.EnumType {
-	return &file_holdfast_v1_reservations_proto_enumTypes[1]
+	return &file_holdfast_v1_reservations_proto_enumTypes[4]
 }
 
 func (x Recorded) Number() protoreflect.EnumNumber {
@@ -122,7 +275,7 @@ func (x Recorded) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Recorded.Descriptor instead.
 func (Recorded) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{4}
 }
 
 type KeyState int32
@@ -170,11 +323,11 @@ func (x KeyState) String() string {
 }
 
 func (KeyState) Descriptor() protoreflect.EnumDescriptor {
-	return file_holdfast_v1_reservations_proto_enumTypes[2].Descriptor()
+	return file_holdfast_v1_reservations_proto_enumTypes[5].Descriptor()
 }
 
 func (KeyState) Type() protoreflect.EnumType {
-	return &file_holdfast_v1_reservations_proto_enumTypes[2]
+	return &file_holdfast_v1_reservations_proto_enumTypes[5]
 }
 
 func (x KeyState) Number() protoreflect.EnumNumber {
@@ -183,7 +336,7 @@ func (x KeyState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use KeyState.Descriptor instead.
 func (KeyState) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{5}
 }
 
 type Envelope struct {
@@ -473,6 +626,7 @@ type ReserveRequest struct {
 	CorrelationId string                 `protobuf:"bytes,13,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
 	Kind          WorkKind               `protobuf:"varint,14,opt,name=kind,proto3,enum=holdfast.v1.WorkKind" json:"kind,omitempty"`
 	Worker        string                 `protobuf:"bytes,15,opt,name=worker,proto3" json:"worker,omitempty"`
+	Sender        *Sender                `protobuf:"bytes,16,opt,name=sender,proto3" json:"sender,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -612,6 +766,133 @@ func (x *ReserveRequest) GetWorker() string {
 	return ""
 }
 
+func (x *ReserveRequest) GetSender() *Sender {
+	if x != nil {
+		return x.Sender
+	}
+	return nil
+}
+
+type Sender struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Host          []byte                 `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
+	Fields        []*SenderField         `protobuf:"bytes,2,rep,name=fields,proto3" json:"fields,omitempty"`
+	Caller        []byte                 `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
+	JointDigest   []byte                 `protobuf:"bytes,4,opt,name=joint_digest,json=jointDigest,proto3" json:"joint_digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Sender) Reset() {
+	*x = Sender{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Sender) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Sender) ProtoMessage() {}
+
+func (x *Sender) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Sender.ProtoReflect.Descriptor instead.
+func (*Sender) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Sender) GetHost() []byte {
+	if x != nil {
+		return x.Host
+	}
+	return nil
+}
+
+func (x *Sender) GetFields() []*SenderField {
+	if x != nil {
+		return x.Fields
+	}
+	return nil
+}
+
+func (x *Sender) GetCaller() []byte {
+	if x != nil {
+		return x.Caller
+	}
+	return nil
+}
+
+func (x *Sender) GetJointDigest() []byte {
+	if x != nil {
+		return x.JointDigest
+	}
+	return nil
+}
+
+type SenderField struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Digest        []byte                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SenderField) Reset() {
+	*x = SenderField{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SenderField) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SenderField) ProtoMessage() {}
+
+func (x *SenderField) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SenderField.ProtoReflect.Descriptor instead.
+func (*SenderField) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SenderField) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SenderField) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
 type ReserveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Outcome:
@@ -634,7 +915,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[5]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -646,7 +927,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[5]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -659,7 +940,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReserveResponse) GetOutcome() isReserveResponse_Outcome {
@@ -843,7 +1124,7 @@ type Epoch struct {
 
 func (x *Epoch) Reset() {
 	*x = Epoch{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[6]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -855,7 +1136,7 @@ func (x *Epoch) String() string {
 func (*Epoch) ProtoMessage() {}
 
 func (x *Epoch) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[6]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -868,7 +1149,7 @@ func (x *Epoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Epoch.ProtoReflect.Descriptor instead.
 func (*Epoch) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Epoch) GetHome() string {
@@ -924,7 +1205,7 @@ type Granted struct {
 
 func (x *Granted) Reset() {
 	*x = Granted{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[7]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -936,7 +1217,7 @@ func (x *Granted) String() string {
 func (*Granted) ProtoMessage() {}
 
 func (x *Granted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[7]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -949,7 +1230,7 @@ func (x *Granted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Granted.ProtoReflect.Descriptor instead.
 func (*Granted) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Granted) GetToken() string {
@@ -1032,7 +1313,7 @@ type FencingToken struct {
 
 func (x *FencingToken) Reset() {
 	*x = FencingToken{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[8]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1325,7 @@ func (x *FencingToken) String() string {
 func (*FencingToken) ProtoMessage() {}
 
 func (x *FencingToken) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[8]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1338,7 @@ func (x *FencingToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FencingToken.ProtoReflect.Descriptor instead.
 func (*FencingToken) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FencingToken) GetEpoch() uint64 {
@@ -1084,7 +1365,7 @@ type CheckpointData struct {
 
 func (x *CheckpointData) Reset() {
 	*x = CheckpointData{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[9]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1096,7 +1377,7 @@ func (x *CheckpointData) String() string {
 func (*CheckpointData) ProtoMessage() {}
 
 func (x *CheckpointData) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[9]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1109,7 +1390,7 @@ func (x *CheckpointData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointData.ProtoReflect.Descriptor instead.
 func (*CheckpointData) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CheckpointData) GetName() string {
@@ -1138,7 +1419,7 @@ type Replay struct {
 
 func (x *Replay) Reset() {
 	*x = Replay{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[10]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1150,7 +1431,7 @@ func (x *Replay) String() string {
 func (*Replay) ProtoMessage() {}
 
 func (x *Replay) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[10]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1163,7 +1444,7 @@ func (x *Replay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replay.ProtoReflect.Descriptor instead.
 func (*Replay) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Replay) GetEnvelope() *Envelope {
@@ -1202,7 +1483,7 @@ type Mismatch struct {
 
 func (x *Mismatch) Reset() {
 	*x = Mismatch{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[11]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1214,7 +1495,7 @@ func (x *Mismatch) String() string {
 func (*Mismatch) ProtoMessage() {}
 
 func (x *Mismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[11]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1227,18 +1508,20 @@ func (x *Mismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mismatch.ProtoReflect.Descriptor instead.
 func (*Mismatch) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{13}
 }
 
 type OtherCaller struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Advice        string                 `protobuf:"bytes,1,opt,name=advice,proto3" json:"advice,omitempty"`
+	DigestFields  []string               `protobuf:"bytes,2,rep,name=digest_fields,json=digestFields,proto3" json:"digest_fields,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OtherCaller) Reset() {
 	*x = OtherCaller{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1250,7 +1533,7 @@ func (x *OtherCaller) String() string {
 func (*OtherCaller) ProtoMessage() {}
 
 func (x *OtherCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[12]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1263,7 +1546,21 @@ func (x *OtherCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OtherCaller.ProtoReflect.Descriptor instead.
 func (*OtherCaller) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *OtherCaller) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
+func (x *OtherCaller) GetDigestFields() []string {
+	if x != nil {
+		return x.DigestFields
+	}
+	return nil
 }
 
 type InProgress struct {
@@ -1275,7 +1572,7 @@ type InProgress struct {
 
 func (x *InProgress) Reset() {
 	*x = InProgress{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1584,7 @@ func (x *InProgress) String() string {
 func (*InProgress) ProtoMessage() {}
 
 func (x *InProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[13]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1597,7 @@ func (x *InProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InProgress.ProtoReflect.Descriptor instead.
 func (*InProgress) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *InProgress) GetRetryAfterMs() uint32 {
@@ -1320,7 +1617,7 @@ type OutcomeUnknown struct {
 
 func (x *OutcomeUnknown) Reset() {
 	*x = OutcomeUnknown{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1332,7 +1629,7 @@ func (x *OutcomeUnknown) String() string {
 func (*OutcomeUnknown) ProtoMessage() {}
 
 func (x *OutcomeUnknown) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[14]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1345,7 +1642,7 @@ func (x *OutcomeUnknown) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeUnknown.ProtoReflect.Descriptor instead.
 func (*OutcomeUnknown) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OutcomeUnknown) GetAttempt() uint32 {
@@ -1371,7 +1668,7 @@ type InDoubt struct {
 
 func (x *InDoubt) Reset() {
 	*x = InDoubt{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1680,7 @@ func (x *InDoubt) String() string {
 func (*InDoubt) ProtoMessage() {}
 
 func (x *InDoubt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[15]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1693,7 @@ func (x *InDoubt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InDoubt.ProtoReflect.Descriptor instead.
 func (*InDoubt) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *InDoubt) GetRetryAfterMs() uint32 {
@@ -1415,7 +1712,7 @@ type Superseded struct {
 
 func (x *Superseded) Reset() {
 	*x = Superseded{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1427,7 +1724,7 @@ func (x *Superseded) String() string {
 func (*Superseded) ProtoMessage() {}
 
 func (x *Superseded) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[16]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1440,7 +1737,7 @@ func (x *Superseded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Superseded.ProtoReflect.Descriptor instead.
 func (*Superseded) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Superseded) GetEpoch() uint64 {
@@ -1458,7 +1755,7 @@ type Expired struct {
 
 func (x *Expired) Reset() {
 	*x = Expired{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1767,7 @@ func (x *Expired) String() string {
 func (*Expired) ProtoMessage() {}
 
 func (x *Expired) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[17]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1780,7 @@ func (x *Expired) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expired.ProtoReflect.Descriptor instead.
 func (*Expired) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{19}
 }
 
 type Limited struct {
@@ -1498,7 +1795,7 @@ type Limited struct {
 
 func (x *Limited) Reset() {
 	*x = Limited{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1807,7 @@ func (x *Limited) String() string {
 func (*Limited) ProtoMessage() {}
 
 func (x *Limited) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[18]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1820,7 @@ func (x *Limited) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limited.ProtoReflect.Descriptor instead.
 func (*Limited) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Limited) GetLimit() string {
@@ -1563,7 +1860,7 @@ type StaleToken struct {
 
 func (x *StaleToken) Reset() {
 	*x = StaleToken{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1872,7 @@ func (x *StaleToken) String() string {
 func (*StaleToken) ProtoMessage() {}
 
 func (x *StaleToken) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[19]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1885,7 @@ func (x *StaleToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StaleToken.ProtoReflect.Descriptor instead.
 func (*StaleToken) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StaleToken) GetState() KeyState {
@@ -1596,6 +1893,572 @@ func (x *StaleToken) GetState() KeyState {
 		return x.State
 	}
 	return KeyState_KEY_STATE_UNSPECIFIED
+}
+
+type EndRequest struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Tenant           string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Key              string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Token            string                 `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	Kind             WorkKind               `protobuf:"varint,4,opt,name=kind,proto3,enum=holdfast.v1.WorkKind" json:"kind,omitempty"`
+	Response         *Envelope              `protobuf:"bytes,5,opt,name=response,proto3" json:"response,omitempty"`
+	OtherHeaders     []*Header              `protobuf:"bytes,6,rep,name=other_headers,json=otherHeaders,proto3" json:"other_headers,omitempty"`
+	Unavailable      string                 `protobuf:"bytes,7,opt,name=unavailable,proto3" json:"unavailable,omitempty"`
+	BodySha256       []byte                 `protobuf:"bytes,8,opt,name=body_sha256,json=bodySha256,proto3" json:"body_sha256,omitempty"`
+	Exception        string                 `protobuf:"bytes,9,opt,name=exception,proto3" json:"exception,omitempty"`
+	Interruption     Interruption           `protobuf:"varint,10,opt,name=interruption,proto3,enum=holdfast.v1.Interruption" json:"interruption,omitempty"`
+	ReceivedStatuses []uint32               `protobuf:"varint,11,rep,packed,name=received_statuses,json=receivedStatuses,proto3" json:"received_statuses,omitempty"`
+	MayContinue      bool                   `protobuf:"varint,12,opt,name=may_continue,json=mayContinue,proto3" json:"may_continue,omitempty"`
+	LeaseMs          *uint32                `protobuf:"varint,13,opt,name=lease_ms,json=leaseMs,proto3,oneof" json:"lease_ms,omitempty"`
+	TriedBefore      bool                   `protobuf:"varint,14,opt,name=tried_before,json=triedBefore,proto3" json:"tried_before,omitempty"`
+	Recoverable      bool                   `protobuf:"varint,15,opt,name=recoverable,proto3" json:"recoverable,omitempty"`
+	Disposition      Disposition            `protobuf:"varint,16,opt,name=disposition,proto3,enum=holdfast.v1.Disposition" json:"disposition,omitempty"`
+	OnFailure        OnFailure              `protobuf:"varint,17,opt,name=on_failure,json=onFailure,proto3,enum=holdfast.v1.OnFailure" json:"on_failure,omitempty"`
+	Statuses         []uint32               `protobuf:"varint,18,rep,packed,name=statuses,proto3" json:"statuses,omitempty"`
+	Profile          string                 `protobuf:"bytes,19,opt,name=profile,proto3" json:"profile,omitempty"`
+	RetentionMs      *uint64                `protobuf:"varint,20,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
+	Sender           *Sender                `protobuf:"bytes,21,opt,name=sender,proto3" json:"sender,omitempty"`
+	Path             string                 `protobuf:"bytes,22,opt,name=path,proto3" json:"path,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *EndRequest) Reset() {
+	*x = EndRequest{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndRequest) ProtoMessage() {}
+
+func (x *EndRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndRequest.ProtoReflect.Descriptor instead.
+func (*EndRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *EndRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *EndRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *EndRequest) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+func (x *EndRequest) GetKind() WorkKind {
+	if x != nil {
+		return x.Kind
+	}
+	return WorkKind_WORK_KIND_UNSPECIFIED
+}
+
+func (x *EndRequest) GetResponse() *Envelope {
+	if x != nil {
+		return x.Response
+	}
+	return nil
+}
+
+func (x *EndRequest) GetOtherHeaders() []*Header {
+	if x != nil {
+		return x.OtherHeaders
+	}
+	return nil
+}
+
+func (x *EndRequest) GetUnavailable() string {
+	if x != nil {
+		return x.Unavailable
+	}
+	return ""
+}
+
+func (x *EndRequest) GetBodySha256() []byte {
+	if x != nil {
+		return x.BodySha256
+	}
+	return nil
+}
+
+func (x *EndRequest) GetException() string {
+	if x != nil {
+		return x.Exception
+	}
+	return ""
+}
+
+func (x *EndRequest) GetInterruption() Interruption {
+	if x != nil {
+		return x.Interruption
+	}
+	return Interruption_INTERRUPTION_UNSPECIFIED
+}
+
+func (x *EndRequest) GetReceivedStatuses() []uint32 {
+	if x != nil {
+		return x.ReceivedStatuses
+	}
+	return nil
+}
+
+func (x *EndRequest) GetMayContinue() bool {
+	if x != nil {
+		return x.MayContinue
+	}
+	return false
+}
+
+func (x *EndRequest) GetLeaseMs() uint32 {
+	if x != nil && x.LeaseMs != nil {
+		return *x.LeaseMs
+	}
+	return 0
+}
+
+func (x *EndRequest) GetTriedBefore() bool {
+	if x != nil {
+		return x.TriedBefore
+	}
+	return false
+}
+
+func (x *EndRequest) GetRecoverable() bool {
+	if x != nil {
+		return x.Recoverable
+	}
+	return false
+}
+
+func (x *EndRequest) GetDisposition() Disposition {
+	if x != nil {
+		return x.Disposition
+	}
+	return Disposition_DISPOSITION_UNSPECIFIED
+}
+
+func (x *EndRequest) GetOnFailure() OnFailure {
+	if x != nil {
+		return x.OnFailure
+	}
+	return OnFailure_ON_FAILURE_UNSPECIFIED
+}
+
+func (x *EndRequest) GetStatuses() []uint32 {
+	if x != nil {
+		return x.Statuses
+	}
+	return nil
+}
+
+func (x *EndRequest) GetProfile() string {
+	if x != nil {
+		return x.Profile
+	}
+	return ""
+}
+
+func (x *EndRequest) GetRetentionMs() uint64 {
+	if x != nil && x.RetentionMs != nil {
+		return *x.RetentionMs
+	}
+	return 0
+}
+
+func (x *EndRequest) GetSender() *Sender {
+	if x != nil {
+		return x.Sender
+	}
+	return nil
+}
+
+func (x *EndRequest) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+type EndResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*EndResponse_Stored
+	//	*EndResponse_Released
+	//	*EndResponse_Held
+	//	*EndResponse_Lapses
+	//	*EndResponse_Late
+	//	*EndResponse_StaleToken
+	Outcome       isEndResponse_Outcome `protobuf_oneof:"outcome"`
+	Epoch         *Epoch                `protobuf:"bytes,15,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndResponse) Reset() {
+	*x = EndResponse{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndResponse) ProtoMessage() {}
+
+func (x *EndResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndResponse.ProtoReflect.Descriptor instead.
+func (*EndResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *EndResponse) GetOutcome() isEndResponse_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *EndResponse) GetStored() *Stored {
+	if x != nil {
+		if x, ok := x.Outcome.(*EndResponse_Stored); ok {
+			return x.Stored
+		}
+	}
+	return nil
+}
+
+func (x *EndResponse) GetReleased() *Released {
+	if x != nil {
+		if x, ok := x.Outcome.(*EndResponse_Released); ok {
+			return x.Released
+		}
+	}
+	return nil
+}
+
+func (x *EndResponse) GetHeld() *Unsettled {
+	if x != nil {
+		if x, ok := x.Outcome.(*EndResponse_Held); ok {
+			return x.Held
+		}
+	}
+	return nil
+}
+
+func (x *EndResponse) GetLapses() *Unsettled {
+	if x != nil {
+		if x, ok := x.Outcome.(*EndResponse_Lapses); ok {
+			return x.Lapses
+		}
+	}
+	return nil
+}
+
+func (x *EndResponse) GetLate() *Late {
+	if x != nil {
+		if x, ok := x.Outcome.(*EndResponse_Late); ok {
+			return x.Late
+		}
+	}
+	return nil
+}
+
+func (x *EndResponse) GetStaleToken() *StaleToken {
+	if x != nil {
+		if x, ok := x.Outcome.(*EndResponse_StaleToken); ok {
+			return x.StaleToken
+		}
+	}
+	return nil
+}
+
+func (x *EndResponse) GetEpoch() *Epoch {
+	if x != nil {
+		return x.Epoch
+	}
+	return nil
+}
+
+type isEndResponse_Outcome interface {
+	isEndResponse_Outcome()
+}
+
+type EndResponse_Stored struct {
+	Stored *Stored `protobuf:"bytes,1,opt,name=stored,proto3,oneof"`
+}
+
+type EndResponse_Released struct {
+	Released *Released `protobuf:"bytes,2,opt,name=released,proto3,oneof"`
+}
+
+type EndResponse_Held struct {
+	Held *Unsettled `protobuf:"bytes,3,opt,name=held,proto3,oneof"`
+}
+
+type EndResponse_Lapses struct {
+	Lapses *Unsettled `protobuf:"bytes,4,opt,name=lapses,proto3,oneof"`
+}
+
+type EndResponse_Late struct {
+	Late *Late `protobuf:"bytes,5,opt,name=late,proto3,oneof"`
+}
+
+type EndResponse_StaleToken struct {
+	StaleToken *StaleToken `protobuf:"bytes,6,opt,name=stale_token,json=staleToken,proto3,oneof"`
+}
+
+func (*EndResponse_Stored) isEndResponse_Outcome() {}
+
+func (*EndResponse_Released) isEndResponse_Outcome() {}
+
+func (*EndResponse_Held) isEndResponse_Outcome() {}
+
+func (*EndResponse_Lapses) isEndResponse_Outcome() {}
+
+func (*EndResponse_Late) isEndResponse_Outcome() {}
+
+func (*EndResponse_StaleToken) isEndResponse_Outcome() {}
+
+type Stored struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	ExpiresAtUnixMs uint64                 `protobuf:"varint,1,opt,name=expires_at_unix_ms,json=expiresAtUnixMs,proto3" json:"expires_at_unix_ms,omitempty"`
+	OutcomeUnknown  bool                   `protobuf:"varint,2,opt,name=outcome_unknown,json=outcomeUnknown,proto3" json:"outcome_unknown,omitempty"`
+	Unavailable     string                 `protobuf:"bytes,3,opt,name=unavailable,proto3" json:"unavailable,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *Stored) Reset() {
+	*x = Stored{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Stored) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Stored) ProtoMessage() {}
+
+func (x *Stored) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Stored.ProtoReflect.Descriptor instead.
+func (*Stored) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *Stored) GetExpiresAtUnixMs() uint64 {
+	if x != nil {
+		return x.ExpiresAtUnixMs
+	}
+	return 0
+}
+
+func (x *Stored) GetOutcomeUnknown() bool {
+	if x != nil {
+		return x.OutcomeUnknown
+	}
+	return false
+}
+
+func (x *Stored) GetUnavailable() string {
+	if x != nil {
+		return x.Unavailable
+	}
+	return ""
+}
+
+type Unsettled struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cause         string                 `protobuf:"bytes,1,opt,name=cause,proto3" json:"cause,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Unsettled) Reset() {
+	*x = Unsettled{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Unsettled) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Unsettled) ProtoMessage() {}
+
+func (x *Unsettled) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Unsettled.ProtoReflect.Descriptor instead.
+func (*Unsettled) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *Unsettled) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+type Late struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	First         *Replay                `protobuf:"bytes,1,opt,name=first,proto3" json:"first,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Late) Reset() {
+	*x = Late{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Late) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Late) ProtoMessage() {}
+
+func (x *Late) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Late.ProtoReflect.Descriptor instead.
+func (*Late) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *Late) GetFirst() *Replay {
+	if x != nil {
+		return x.First
+	}
+	return nil
+}
+
+type WithdrawResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Completed     bool                   `protobuf:"varint,1,opt,name=completed,proto3" json:"completed,omitempty"`
+	Epoch         *Epoch                 `protobuf:"bytes,15,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WithdrawResponse) Reset() {
+	*x = WithdrawResponse{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WithdrawResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WithdrawResponse) ProtoMessage() {}
+
+func (x *WithdrawResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WithdrawResponse.ProtoReflect.Descriptor instead.
+func (*WithdrawResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *WithdrawResponse) GetCompleted() bool {
+	if x != nil {
+		return x.Completed
+	}
+	return false
+}
+
+func (x *WithdrawResponse) GetEpoch() *Epoch {
+	if x != nil {
+		return x.Epoch
+	}
+	return nil
 }
 
 type CompleteRequest struct {
@@ -1611,7 +2474,7 @@ type CompleteRequest struct {
 
 func (x *CompleteRequest) Reset() {
 	*x = CompleteRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +2486,7 @@ func (x *CompleteRequest) String() string {
 func (*CompleteRequest) ProtoMessage() {}
 
 func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[20]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +2499,7 @@ func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CompleteRequest) GetTenant() string {
@@ -1687,7 +2550,7 @@ type CompleteResponse struct {
 
 func (x *CompleteResponse) Reset() {
 	*x = CompleteResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1699,7 +2562,7 @@ func (x *CompleteResponse) String() string {
 func (*CompleteResponse) ProtoMessage() {}
 
 func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[21]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1712,7 +2575,7 @@ func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteResponse.ProtoReflect.Descriptor instead.
 func (*CompleteResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CompleteResponse) GetOutcome() isCompleteResponse_Outcome {
@@ -1758,7 +2621,7 @@ type Completed struct {
 
 func (x *Completed) Reset() {
 	*x = Completed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1770,7 +2633,7 @@ func (x *Completed) String() string {
 func (*Completed) ProtoMessage() {}
 
 func (x *Completed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[22]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1783,7 +2646,7 @@ func (x *Completed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Completed.ProtoReflect.Descriptor instead.
 func (*Completed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Completed) GetRecorded() Recorded {
@@ -1813,7 +2676,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1825,7 +2688,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[23]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1838,7 +2701,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReleaseRequest) GetTenant() string {
@@ -1890,7 +2753,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1902,7 +2765,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[24]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1915,7 +2778,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReleaseResponse) GetOutcome() isReleaseResponse_Outcome {
@@ -1974,7 +2837,7 @@ type Released struct {
 
 func (x *Released) Reset() {
 	*x = Released{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2849,7 @@ func (x *Released) String() string {
 func (*Released) ProtoMessage() {}
 
 func (x *Released) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[25]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2862,7 @@ func (x *Released) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Released.ProtoReflect.Descriptor instead.
 func (*Released) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
 }
 
 type ExtendRequest struct {
@@ -2015,7 +2878,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2027,7 +2890,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[26]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2040,7 +2903,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExtendRequest) GetTenant() string {
@@ -2092,7 +2955,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2104,7 +2967,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[27]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2117,7 +2980,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ExtendResponse) GetOutcome() isExtendResponse_Outcome {
@@ -2177,7 +3040,7 @@ type Extended struct {
 
 func (x *Extended) Reset() {
 	*x = Extended{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2189,7 +3052,7 @@ func (x *Extended) String() string {
 func (*Extended) ProtoMessage() {}
 
 func (x *Extended) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[28]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2202,7 +3065,7 @@ func (x *Extended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Extended.ProtoReflect.Descriptor instead.
 func (*Extended) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Extended) GetLeaseMs() uint32 {
@@ -2224,7 +3087,7 @@ type CheckpointRequest struct {
 
 func (x *CheckpointRequest) Reset() {
 	*x = CheckpointRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +3099,7 @@ func (x *CheckpointRequest) String() string {
 func (*CheckpointRequest) ProtoMessage() {}
 
 func (x *CheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[29]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +3112,7 @@ func (x *CheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointRequest.ProtoReflect.Descriptor instead.
 func (*CheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CheckpointRequest) GetTenant() string {
@@ -2294,7 +3157,7 @@ type CheckpointResponse struct {
 
 func (x *CheckpointResponse) Reset() {
 	*x = CheckpointResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2306,7 +3169,7 @@ func (x *CheckpointResponse) String() string {
 func (*CheckpointResponse) ProtoMessage() {}
 
 func (x *CheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[30]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2319,7 +3182,7 @@ func (x *CheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointResponse.ProtoReflect.Descriptor instead.
 func (*CheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CheckpointResponse) GetOutcome() isCheckpointResponse_Outcome {
@@ -2378,7 +3241,7 @@ type Checkpointed struct {
 
 func (x *Checkpointed) Reset() {
 	*x = Checkpointed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2390,7 +3253,7 @@ func (x *Checkpointed) String() string {
 func (*Checkpointed) ProtoMessage() {}
 
 func (x *Checkpointed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[31]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2403,7 +3266,7 @@ func (x *Checkpointed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Checkpointed.ProtoReflect.Descriptor instead.
 func (*Checkpointed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
 }
 
 type KeepRequest struct {
@@ -2416,7 +3279,7 @@ type KeepRequest struct {
 
 func (x *KeepRequest) Reset() {
 	*x = KeepRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2428,7 +3291,7 @@ func (x *KeepRequest) String() string {
 func (*KeepRequest) ProtoMessage() {}
 
 func (x *KeepRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[32]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2441,7 +3304,7 @@ func (x *KeepRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepRequest.ProtoReflect.Descriptor instead.
 func (*KeepRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *KeepRequest) GetReserve() *ReserveRequest {
@@ -2469,7 +3332,7 @@ type KeepResponse struct {
 
 func (x *KeepResponse) Reset() {
 	*x = KeepResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2481,7 +3344,7 @@ func (x *KeepResponse) String() string {
 func (*KeepResponse) ProtoMessage() {}
 
 func (x *KeepResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2494,7 +3357,7 @@ func (x *KeepResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepResponse.ProtoReflect.Descriptor instead.
 func (*KeepResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *KeepResponse) GetKept() bool {
@@ -2528,7 +3391,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2540,7 +3403,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2553,7 +3416,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LookupRequest) GetTenant() string {
@@ -2580,7 +3443,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2592,7 +3455,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2605,7 +3468,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LookupResponse) GetRecord() *Record {
@@ -2639,7 +3502,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2651,7 +3514,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2664,7 +3527,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PeekResponse) GetOutcome() isPeekResponse_Outcome {
@@ -2768,7 +3631,7 @@ type InUse struct {
 
 func (x *InUse) Reset() {
 	*x = InUse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2780,7 +3643,7 @@ func (x *InUse) String() string {
 func (*InUse) ProtoMessage() {}
 
 func (x *InUse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2793,7 +3656,7 @@ func (x *InUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InUse.ProtoReflect.Descriptor instead.
 func (*InUse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
 }
 
 type Unused struct {
@@ -2807,7 +3670,7 @@ type Unused struct {
 
 func (x *Unused) Reset() {
 	*x = Unused{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2819,7 +3682,7 @@ func (x *Unused) String() string {
 func (*Unused) ProtoMessage() {}
 
 func (x *Unused) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2832,7 +3695,7 @@ func (x *Unused) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unused.ProtoReflect.Descriptor instead.
 func (*Unused) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Unused) GetConfirmed() bool {
@@ -2880,13 +3743,14 @@ type Record struct {
 	Delivery           *Request               `protobuf:"bytes,20,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	Acknowledged       bool                   `protobuf:"varint,21,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
 	Dated              bool                   `protobuf:"varint,22,opt,name=dated,proto3" json:"dated,omitempty"`
+	OtherCaller        string                 `protobuf:"bytes,23,opt,name=other_caller,json=otherCaller,proto3" json:"other_caller,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2898,7 +3762,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2911,7 +3775,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Record) GetState() KeyState {
@@ -3068,6 +3932,13 @@ func (x *Record) GetDated() bool {
 	return false
 }
 
+func (x *Record) GetOtherCaller() string {
+	if x != nil {
+		return x.OtherCaller
+	}
+	return ""
+}
+
 type Event struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AtUnixMs      uint64                 `protobuf:"varint,1,opt,name=at_unix_ms,json=atUnixMs,proto3" json:"at_unix_ms,omitempty"`
@@ -3080,7 +3951,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3092,7 +3963,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3105,7 +3976,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Event) GetAtUnixMs() uint64 {
@@ -3150,7 +4021,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3162,7 +4033,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3175,7 +4046,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ClaimRequest) GetTenant() string {
@@ -3235,7 +4106,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3247,7 +4118,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3260,7 +4131,7 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ClaimResponse) GetOutcome() isClaimResponse_Outcome {
@@ -3338,7 +4209,7 @@ type Claimed struct {
 
 func (x *Claimed) Reset() {
 	*x = Claimed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3350,7 +4221,7 @@ func (x *Claimed) String() string {
 func (*Claimed) ProtoMessage() {}
 
 func (x *Claimed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3363,7 +4234,7 @@ func (x *Claimed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claimed.ProtoReflect.Descriptor instead.
 func (*Claimed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Claimed) GetGrant() *Granted {
@@ -3403,7 +4274,7 @@ type NotClaimable struct {
 
 func (x *NotClaimable) Reset() {
 	*x = NotClaimable{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3415,7 +4286,7 @@ func (x *NotClaimable) String() string {
 func (*NotClaimable) ProtoMessage() {}
 
 func (x *NotClaimable) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3428,7 +4299,7 @@ func (x *NotClaimable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotClaimable.ProtoReflect.Descriptor instead.
 func (*NotClaimable) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *NotClaimable) GetState() KeyState {
@@ -3457,7 +4328,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3469,7 +4340,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3482,7 +4353,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ResolveRequest) GetTenant() string {
@@ -3576,7 +4447,7 @@ type NotExecuted struct {
 
 func (x *NotExecuted) Reset() {
 	*x = NotExecuted{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3588,7 +4459,7 @@ func (x *NotExecuted) String() string {
 func (*NotExecuted) ProtoMessage() {}
 
 func (x *NotExecuted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3601,7 +4472,7 @@ func (x *NotExecuted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotExecuted.ProtoReflect.Descriptor instead.
 func (*NotExecuted) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
 }
 
 type ResolveResponse struct {
@@ -3618,7 +4489,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3630,7 +4501,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3643,7 +4514,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ResolveResponse) GetOutcome() isResolveResponse_Outcome {
@@ -3703,7 +4574,7 @@ type Resolved struct {
 
 func (x *Resolved) Reset() {
 	*x = Resolved{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3715,7 +4586,7 @@ func (x *Resolved) String() string {
 func (*Resolved) ProtoMessage() {}
 
 func (x *Resolved) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3728,7 +4599,7 @@ func (x *Resolved) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolved.ProtoReflect.Descriptor instead.
 func (*Resolved) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Resolved) GetState() KeyState {
@@ -3746,7 +4617,7 @@ type EpochsRequest struct {
 
 func (x *EpochsRequest) Reset() {
 	*x = EpochsRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3758,7 +4629,7 @@ func (x *EpochsRequest) String() string {
 func (*EpochsRequest) ProtoMessage() {}
 
 func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3771,7 +4642,7 @@ func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsRequest.ProtoReflect.Descriptor instead.
 func (*EpochsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{57}
 }
 
 type EpochsResponse struct {
@@ -3784,7 +4655,7 @@ type EpochsResponse struct {
 
 func (x *EpochsResponse) Reset() {
 	*x = EpochsResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3796,7 +4667,7 @@ func (x *EpochsResponse) String() string {
 func (*EpochsResponse) ProtoMessage() {}
 
 func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3809,7 +4680,7 @@ func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsResponse.ProtoReflect.Descriptor instead.
 func (*EpochsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EpochsResponse) GetPartitions() uint32 {
@@ -3835,7 +4706,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3847,7 +4718,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3860,7 +4731,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SessionRequest) GetCalls() []*SessionCall {
@@ -3887,6 +4758,8 @@ type SessionCall struct {
 	//	*SessionCall_Resolve
 	//	*SessionCall_Peek
 	//	*SessionCall_Keep
+	//	*SessionCall_End
+	//	*SessionCall_Withdraw
 	Call          isSessionCall_Call `protobuf_oneof:"call"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3894,7 +4767,7 @@ type SessionCall struct {
 
 func (x *SessionCall) Reset() {
 	*x = SessionCall{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3906,7 +4779,7 @@ func (x *SessionCall) String() string {
 func (*SessionCall) ProtoMessage() {}
 
 func (x *SessionCall) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3919,7 +4792,7 @@ func (x *SessionCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionCall.ProtoReflect.Descriptor instead.
 func (*SessionCall) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SessionCall) GetId() uint64 {
@@ -4040,6 +4913,24 @@ func (x *SessionCall) GetKeep() *KeepRequest {
 	return nil
 }
 
+func (x *SessionCall) GetEnd() *EndRequest {
+	if x != nil {
+		if x, ok := x.Call.(*SessionCall_End); ok {
+			return x.End
+		}
+	}
+	return nil
+}
+
+func (x *SessionCall) GetWithdraw() *ReserveRequest {
+	if x != nil {
+		if x, ok := x.Call.(*SessionCall_Withdraw); ok {
+			return x.Withdraw
+		}
+	}
+	return nil
+}
+
 type isSessionCall_Call interface {
 	isSessionCall_Call()
 }
@@ -4084,6 +4975,14 @@ type SessionCall_Keep struct {
 	Keep *KeepRequest `protobuf:"bytes,19,opt,name=keep,proto3,oneof"`
 }
 
+type SessionCall_End struct {
+	End *EndRequest `protobuf:"bytes,21,opt,name=end,proto3,oneof"`
+}
+
+type SessionCall_Withdraw struct {
+	Withdraw *ReserveRequest `protobuf:"bytes,22,opt,name=withdraw,proto3,oneof"`
+}
+
 func (*SessionCall_Reserve) isSessionCall_Call() {}
 
 func (*SessionCall_Complete) isSessionCall_Call() {}
@@ -4104,6 +5003,10 @@ func (*SessionCall_Peek) isSessionCall_Call() {}
 
 func (*SessionCall_Keep) isSessionCall_Call() {}
 
+func (*SessionCall_End) isSessionCall_Call() {}
+
+func (*SessionCall_Withdraw) isSessionCall_Call() {}
+
 type SessionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Answers       []*SessionAnswer       `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
@@ -4114,7 +5017,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4126,7 +5029,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4139,7 +5042,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SessionResponse) GetAnswers() []*SessionAnswer {
@@ -4171,6 +5074,8 @@ type SessionAnswer struct {
 	//	*SessionAnswer_Resolve
 	//	*SessionAnswer_Peek
 	//	*SessionAnswer_Keep
+	//	*SessionAnswer_End
+	//	*SessionAnswer_Withdraw
 	//	*SessionAnswer_Failure
 	Answer        isSessionAnswer_Answer `protobuf_oneof:"answer"`
 	unknownFields protoimpl.UnknownFields
@@ -4179,7 +5084,7 @@ type SessionAnswer struct {
 
 func (x *SessionAnswer) Reset() {
 	*x = SessionAnswer{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4191,7 +5096,7 @@ func (x *SessionAnswer) String() string {
 func (*SessionAnswer) ProtoMessage() {}
 
 func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4204,7 +5109,7 @@ func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionAnswer.ProtoReflect.Descriptor instead.
 func (*SessionAnswer) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SessionAnswer) GetId() uint64 {
@@ -4311,6 +5216,24 @@ func (x *SessionAnswer) GetKeep() *KeepResponse {
 	return nil
 }
 
+func (x *SessionAnswer) GetEnd() *EndResponse {
+	if x != nil {
+		if x, ok := x.Answer.(*SessionAnswer_End); ok {
+			return x.End
+		}
+	}
+	return nil
+}
+
+func (x *SessionAnswer) GetWithdraw() *WithdrawResponse {
+	if x != nil {
+		if x, ok := x.Answer.(*SessionAnswer_Withdraw); ok {
+			return x.Withdraw
+		}
+	}
+	return nil
+}
+
 func (x *SessionAnswer) GetFailure() *Failure {
 	if x != nil {
 		if x, ok := x.Answer.(*SessionAnswer_Failure); ok {
@@ -4364,6 +5287,14 @@ type SessionAnswer_Keep struct {
 	Keep *KeepResponse `protobuf:"bytes,19,opt,name=keep,proto3,oneof"`
 }
 
+type SessionAnswer_End struct {
+	End *EndResponse `protobuf:"bytes,21,opt,name=end,proto3,oneof"`
+}
+
+type SessionAnswer_Withdraw struct {
+	Withdraw *WithdrawResponse `protobuf:"bytes,22,opt,name=withdraw,proto3,oneof"`
+}
+
 type SessionAnswer_Failure struct {
 	Failure *Failure `protobuf:"bytes,20,opt,name=failure,proto3,oneof"`
 }
@@ -4388,6 +5319,10 @@ func (*SessionAnswer_Peek) isSessionAnswer_Answer() {}
 
 func (*SessionAnswer_Keep) isSessionAnswer_Answer() {}
 
+func (*SessionAnswer_End) isSessionAnswer_Answer() {}
+
+func (*SessionAnswer_Withdraw) isSessionAnswer_Answer() {}
+
 func (*SessionAnswer_Failure) isSessionAnswer_Answer() {}
 
 type Failure struct {
@@ -4404,7 +5339,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4416,7 +5351,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4429,7 +5364,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Failure) GetCode() string {
@@ -4482,7 +5417,7 @@ type TopologyRequest struct {
 
 func (x *TopologyRequest) Reset() {
 	*x = TopologyRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4494,7 +5429,7 @@ func (x *TopologyRequest) String() string {
 func (*TopologyRequest) ProtoMessage() {}
 
 func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[56]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4507,7 +5442,7 @@ func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyRequest.ProtoReflect.Descriptor instead.
 func (*TopologyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{56}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{64}
 }
 
 type TopologyResponse struct {
@@ -4522,7 +5457,7 @@ type TopologyResponse struct {
 
 func (x *TopologyResponse) Reset() {
 	*x = TopologyResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[57]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4534,7 +5469,7 @@ func (x *TopologyResponse) String() string {
 func (*TopologyResponse) ProtoMessage() {}
 
 func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[57]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4547,7 +5482,7 @@ func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyResponse.ProtoReflect.Descriptor instead.
 func (*TopologyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{57}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *TopologyResponse) GetPartitions() uint32 {
@@ -4588,7 +5523,7 @@ type TopologyNode struct {
 
 func (x *TopologyNode) Reset() {
 	*x = TopologyNode{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[58]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4600,7 +5535,7 @@ func (x *TopologyNode) String() string {
 func (*TopologyNode) ProtoMessage() {}
 
 func (x *TopologyNode) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[58]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4613,7 +5548,7 @@ func (x *TopologyNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyNode.ProtoReflect.Descriptor instead.
 func (*TopologyNode) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{58}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *TopologyNode) GetNodeId() uint64 {
@@ -4651,7 +5586,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12-\n" +
 	"\aheaders\x18\x03 \x03(\v2\x13.holdfast.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\fR\x04body\x12\x18\n" +
-	"\apartial\x18\x05 \x01(\bR\apartial\"\x82\x04\n" +
+	"\apartial\x18\x05 \x01(\bR\apartial\"\xaf\x04\n" +
 	"\x0eReserveRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
@@ -4670,11 +5605,20 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"repeatable\x12%\n" +
 	"\x0ecorrelation_id\x18\r \x01(\tR\rcorrelationId\x12)\n" +
 	"\x04kind\x18\x0e \x01(\x0e2\x15.holdfast.v1.WorkKindR\x04kind\x12\x16\n" +
-	"\x06worker\x18\x0f \x01(\tR\x06workerB\v\n" +
+	"\x06worker\x18\x0f \x01(\tR\x06worker\x12+\n" +
+	"\x06sender\x18\x10 \x01(\v2\x13.holdfast.v1.SenderR\x06senderB\v\n" +
 	"\t_lease_msB\n" +
 	"\n" +
 	"\b_wait_msB\a\n" +
-	"\x05_seen\"\xf1\x04\n" +
+	"\x05_seen\"\x89\x01\n" +
+	"\x06Sender\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\fR\x04host\x120\n" +
+	"\x06fields\x18\x02 \x03(\v2\x18.holdfast.v1.SenderFieldR\x06fields\x12\x16\n" +
+	"\x06caller\x18\x03 \x01(\fR\x06caller\x12!\n" +
+	"\fjoint_digest\x18\x04 \x01(\fR\vjointDigest\"9\n" +
+	"\vSenderField\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06digest\x18\x02 \x01(\fR\x06digest\"\xf1\x04\n" +
 	"\x0fReserveResponse\x120\n" +
 	"\agranted\x18\x01 \x01(\v2\x14.holdfast.v1.GrantedH\x00R\agranted\x12-\n" +
 	"\x06replay\x18\x02 \x01(\v2\x13.holdfast.v1.ReplayH\x00R\x06replay\x123\n" +
@@ -4724,8 +5668,10 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x12expires_at_unix_ms\x18\x03 \x01(\x04R\x0fexpiresAtUnixMs\x123\n" +
 	"\afencing\x18\x04 \x01(\v2\x19.holdfast.v1.FencingTokenR\afencing\"\n" +
 	"\n" +
-	"\bMismatch\"\r\n" +
-	"\vOtherCaller\"2\n" +
+	"\bMismatch\"J\n" +
+	"\vOtherCaller\x12\x16\n" +
+	"\x06advice\x18\x01 \x01(\tR\x06advice\x12#\n" +
+	"\rdigest_fields\x18\x02 \x03(\tR\fdigestFields\"2\n" +
 	"\n" +
 	"InProgress\x12$\n" +
 	"\x0eretry_after_ms\x18\x01 \x01(\rR\fretryAfterMs\"g\n" +
@@ -4749,7 +5695,57 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\t_window_s\"9\n" +
 	"\n" +
 	"StaleToken\x12+\n" +
-	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\"\xbd\x01\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\"\xe9\x06\n" +
+	"\n" +
+	"EndRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\tR\x05token\x12)\n" +
+	"\x04kind\x18\x04 \x01(\x0e2\x15.holdfast.v1.WorkKindR\x04kind\x121\n" +
+	"\bresponse\x18\x05 \x01(\v2\x15.holdfast.v1.EnvelopeR\bresponse\x128\n" +
+	"\rother_headers\x18\x06 \x03(\v2\x13.holdfast.v1.HeaderR\fotherHeaders\x12 \n" +
+	"\vunavailable\x18\a \x01(\tR\vunavailable\x12\x1f\n" +
+	"\vbody_sha256\x18\b \x01(\fR\n" +
+	"bodySha256\x12\x1c\n" +
+	"\texception\x18\t \x01(\tR\texception\x12=\n" +
+	"\finterruption\x18\n" +
+	" \x01(\x0e2\x19.holdfast.v1.InterruptionR\finterruption\x12+\n" +
+	"\x11received_statuses\x18\v \x03(\rR\x10receivedStatuses\x12!\n" +
+	"\fmay_continue\x18\f \x01(\bR\vmayContinue\x12\x1e\n" +
+	"\blease_ms\x18\r \x01(\rH\x00R\aleaseMs\x88\x01\x01\x12!\n" +
+	"\ftried_before\x18\x0e \x01(\bR\vtriedBefore\x12 \n" +
+	"\vrecoverable\x18\x0f \x01(\bR\vrecoverable\x12:\n" +
+	"\vdisposition\x18\x10 \x01(\x0e2\x18.holdfast.v1.DispositionR\vdisposition\x125\n" +
+	"\n" +
+	"on_failure\x18\x11 \x01(\x0e2\x16.holdfast.v1.OnFailureR\tonFailure\x12\x1a\n" +
+	"\bstatuses\x18\x12 \x03(\rR\bstatuses\x12\x18\n" +
+	"\aprofile\x18\x13 \x01(\tR\aprofile\x12&\n" +
+	"\fretention_ms\x18\x14 \x01(\x04H\x01R\vretentionMs\x88\x01\x01\x12+\n" +
+	"\x06sender\x18\x15 \x01(\v2\x13.holdfast.v1.SenderR\x06sender\x12\x12\n" +
+	"\x04path\x18\x16 \x01(\tR\x04pathB\v\n" +
+	"\t_lease_msB\x0f\n" +
+	"\r_retention_ms\"\xeb\x02\n" +
+	"\vEndResponse\x12-\n" +
+	"\x06stored\x18\x01 \x01(\v2\x13.holdfast.v1.StoredH\x00R\x06stored\x123\n" +
+	"\breleased\x18\x02 \x01(\v2\x15.holdfast.v1.ReleasedH\x00R\breleased\x12,\n" +
+	"\x04held\x18\x03 \x01(\v2\x16.holdfast.v1.UnsettledH\x00R\x04held\x120\n" +
+	"\x06lapses\x18\x04 \x01(\v2\x16.holdfast.v1.UnsettledH\x00R\x06lapses\x12'\n" +
+	"\x04late\x18\x05 \x01(\v2\x11.holdfast.v1.LateH\x00R\x04late\x12:\n" +
+	"\vstale_token\x18\x06 \x01(\v2\x17.holdfast.v1.StaleTokenH\x00R\n" +
+	"staleToken\x12(\n" +
+	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epochB\t\n" +
+	"\aoutcome\"\x80\x01\n" +
+	"\x06Stored\x12+\n" +
+	"\x12expires_at_unix_ms\x18\x01 \x01(\x04R\x0fexpiresAtUnixMs\x12'\n" +
+	"\x0foutcome_unknown\x18\x02 \x01(\bR\x0eoutcomeUnknown\x12 \n" +
+	"\vunavailable\x18\x03 \x01(\tR\vunavailable\"!\n" +
+	"\tUnsettled\x12\x14\n" +
+	"\x05cause\x18\x01 \x01(\tR\x05cause\"1\n" +
+	"\x04Late\x12)\n" +
+	"\x05first\x18\x01 \x01(\v2\x13.holdfast.v1.ReplayR\x05first\"Z\n" +
+	"\x10WithdrawResponse\x12\x1c\n" +
+	"\tcompleted\x18\x01 \x01(\bR\tcompleted\x12(\n" +
+	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epoch\"\xbd\x01\n" +
 	"\x0fCompleteRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -4831,7 +5827,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06Unused\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x18\n" +
 	"\ahealthy\x18\x02 \x01(\bR\ahealthy\x12\x1a\n" +
-	"\breleased\x18\x03 \x01(\bR\breleased\"\xea\x06\n" +
+	"\breleased\x18\x03 \x01(\bR\breleased\"\x8d\a\n" +
 	"\x06Record\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12/\n" +
@@ -4857,7 +5853,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\brevision\x18\x13 \x01(\rH\x00R\brevision\x88\x01\x01\x120\n" +
 	"\bdelivery\x18\x14 \x01(\v2\x14.holdfast.v1.RequestR\bdelivery\x12\"\n" +
 	"\facknowledged\x18\x15 \x01(\bR\facknowledged\x12\x14\n" +
-	"\x05dated\x18\x16 \x01(\bR\x05datedB\v\n" +
+	"\x05dated\x18\x16 \x01(\bR\x05dated\x12!\n" +
+	"\fother_caller\x18\x17 \x01(\tR\votherCallerB\v\n" +
 	"\t_revision\"\x86\x01\n" +
 	"\x05Event\x12\x1c\n" +
 	"\n" +
@@ -4913,7 +5910,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"partitions\x12*\n" +
 	"\x06epochs\x18\x02 \x03(\v2\x12.holdfast.v1.EpochR\x06epochs\"@\n" +
 	"\x0eSessionRequest\x12.\n" +
-	"\x05calls\x18\x01 \x03(\v2\x18.holdfast.v1.SessionCallR\x05calls\"\x91\x05\n" +
+	"\x05calls\x18\x01 \x03(\v2\x18.holdfast.v1.SessionCallR\x05calls\"\xf9\x05\n" +
 	"\vSessionCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -4931,11 +5928,13 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x05claim\x18\x10 \x01(\v2\x19.holdfast.v1.ClaimRequestH\x00R\x05claim\x127\n" +
 	"\aresolve\x18\x11 \x01(\v2\x1b.holdfast.v1.ResolveRequestH\x00R\aresolve\x121\n" +
 	"\x04peek\x18\x12 \x01(\v2\x1b.holdfast.v1.ReserveRequestH\x00R\x04peek\x12.\n" +
-	"\x04keep\x18\x13 \x01(\v2\x18.holdfast.v1.KeepRequestH\x00R\x04keepB\x06\n" +
+	"\x04keep\x18\x13 \x01(\v2\x18.holdfast.v1.KeepRequestH\x00R\x04keep\x12+\n" +
+	"\x03end\x18\x15 \x01(\v2\x17.holdfast.v1.EndRequestH\x00R\x03end\x129\n" +
+	"\bwithdraw\x18\x16 \x01(\v2\x1b.holdfast.v1.ReserveRequestH\x00R\bwithdrawB\x06\n" +
 	"\x04call\"k\n" +
 	"\x0fSessionResponse\x124\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1a.holdfast.v1.SessionAnswerR\aanswers\x12\"\n" +
-	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\"\x8d\x05\n" +
+	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\"\xf8\x05\n" +
 	"\rSessionAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x128\n" +
 	"\areserve\x18\n" +
@@ -4950,7 +5949,9 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x05claim\x18\x10 \x01(\v2\x1a.holdfast.v1.ClaimResponseH\x00R\x05claim\x128\n" +
 	"\aresolve\x18\x11 \x01(\v2\x1c.holdfast.v1.ResolveResponseH\x00R\aresolve\x12/\n" +
 	"\x04peek\x18\x12 \x01(\v2\x19.holdfast.v1.PeekResponseH\x00R\x04peek\x12/\n" +
-	"\x04keep\x18\x13 \x01(\v2\x19.holdfast.v1.KeepResponseH\x00R\x04keep\x120\n" +
+	"\x04keep\x18\x13 \x01(\v2\x19.holdfast.v1.KeepResponseH\x00R\x04keep\x12,\n" +
+	"\x03end\x18\x15 \x01(\v2\x18.holdfast.v1.EndResponseH\x00R\x03end\x12;\n" +
+	"\bwithdraw\x18\x16 \x01(\v2\x1d.holdfast.v1.WithdrawResponseH\x00R\bwithdraw\x120\n" +
 	"\afailure\x18\x14 \x01(\v2\x14.holdfast.v1.FailureH\x00R\afailureB\b\n" +
 	"\x06answer\"\xae\x01\n" +
 	"\aFailure\x12\x12\n" +
@@ -4977,7 +5978,21 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x15WORK_KIND_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rWORK_KIND_JOB\x10\x01\x12\x1c\n" +
 	"\x18WORK_KIND_SIGNED_WEBHOOK\x10\x02\x12 \n" +
-	"\x1cWORK_KIND_UNVERIFIED_WEBHOOK\x10\x03*c\n" +
+	"\x1cWORK_KIND_UNVERIFIED_WEBHOOK\x10\x03*|\n" +
+	"\fInterruption\x12\x1c\n" +
+	"\x18INTERRUPTION_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14INTERRUPTION_TIMEOUT\x10\x01\x12\x1b\n" +
+	"\x17INTERRUPTION_DISCONNECT\x10\x02\x12\x17\n" +
+	"\x13INTERRUPTION_UPLOAD\x10\x03*t\n" +
+	"\vDisposition\x12\x1b\n" +
+	"\x17DISPOSITION_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12DISPOSITION_STORED\x10\x01\x12\x18\n" +
+	"\x14DISPOSITION_RELEASED\x10\x02\x12\x16\n" +
+	"\x12DISPOSITION_LAPSES\x10\x03*U\n" +
+	"\tOnFailure\x12\x1a\n" +
+	"\x16ON_FAILURE_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12ON_FAILURE_RELEASE\x10\x01\x12\x14\n" +
+	"\x10ON_FAILURE_LAPSE\x10\x02*c\n" +
 	"\bRecorded\x12\x18\n" +
 	"\x14RECORDED_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fRECORDED_ANSWER\x10\x01\x12\x15\n" +
@@ -4990,9 +6005,11 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x10KEY_STATE_LAPSED\x10\x03\x12\x1d\n" +
 	"\x19KEY_STATE_OUTCOME_UNKNOWN\x10\x04\x12\x16\n" +
 	"\x12KEY_STATE_RELEASED\x10\x05\x12\x17\n" +
-	"\x13KEY_STATE_COMPLETED\x10\x062\x91\a\n" +
+	"\x13KEY_STATE_COMPLETED\x10\x062\x93\b\n" +
 	"\fReservations\x12D\n" +
-	"\aReserve\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1c.holdfast.v1.ReserveResponse\x12G\n" +
+	"\aReserve\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1c.holdfast.v1.ReserveResponse\x128\n" +
+	"\x03End\x12\x17.holdfast.v1.EndRequest\x1a\x18.holdfast.v1.EndResponse\x12F\n" +
+	"\bWithdraw\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1d.holdfast.v1.WithdrawResponse\x12G\n" +
 	"\bComplete\x12\x1c.holdfast.v1.CompleteRequest\x1a\x1d.holdfast.v1.CompleteResponse\x12D\n" +
 	"\aRelease\x12\x1b.holdfast.v1.ReleaseRequest\x1a\x1c.holdfast.v1.ReleaseResponse\x12A\n" +
 	"\x06Extend\x12\x1a.holdfast.v1.ExtendRequest\x1a\x1b.holdfast.v1.ExtendResponse\x12M\n" +
@@ -5019,197 +6036,234 @@ func file_holdfast_v1_reservations_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_reservations_proto_rawDescData
 }
 
-var file_holdfast_v1_reservations_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_holdfast_v1_reservations_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_holdfast_v1_reservations_proto_goTypes = []any{
 	(WorkKind)(0),              // 0: holdfast.v1.WorkKind
-	(Recorded)(0),              // 1: holdfast.v1.Recorded
-	(KeyState)(0),              // 2: holdfast.v1.KeyState
-	(*Envelope)(nil),           // 3: holdfast.v1.Envelope
-	(*Header)(nil),             // 4: holdfast.v1.Header
-	(*Fingerprint)(nil),        // 5: holdfast.v1.Fingerprint
-	(*Request)(nil),            // 6: holdfast.v1.Request
-	(*ReserveRequest)(nil),     // 7: holdfast.v1.ReserveRequest
-	(*ReserveResponse)(nil),    // 8: holdfast.v1.ReserveResponse
-	(*Epoch)(nil),              // 9: holdfast.v1.Epoch
-	(*Granted)(nil),            // 10: holdfast.v1.Granted
-	(*FencingToken)(nil),       // 11: holdfast.v1.FencingToken
-	(*CheckpointData)(nil),     // 12: holdfast.v1.CheckpointData
-	(*Replay)(nil),             // 13: holdfast.v1.Replay
-	(*Mismatch)(nil),           // 14: holdfast.v1.Mismatch
-	(*OtherCaller)(nil),        // 15: holdfast.v1.OtherCaller
-	(*InProgress)(nil),         // 16: holdfast.v1.InProgress
-	(*OutcomeUnknown)(nil),     // 17: holdfast.v1.OutcomeUnknown
-	(*InDoubt)(nil),            // 18: holdfast.v1.InDoubt
-	(*Superseded)(nil),         // 19: holdfast.v1.Superseded
-	(*Expired)(nil),            // 20: holdfast.v1.Expired
-	(*Limited)(nil),            // 21: holdfast.v1.Limited
-	(*StaleToken)(nil),         // 22: holdfast.v1.StaleToken
-	(*CompleteRequest)(nil),    // 23: holdfast.v1.CompleteRequest
-	(*CompleteResponse)(nil),   // 24: holdfast.v1.CompleteResponse
-	(*Completed)(nil),          // 25: holdfast.v1.Completed
-	(*ReleaseRequest)(nil),     // 26: holdfast.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),    // 27: holdfast.v1.ReleaseResponse
-	(*Released)(nil),           // 28: holdfast.v1.Released
-	(*ExtendRequest)(nil),      // 29: holdfast.v1.ExtendRequest
-	(*ExtendResponse)(nil),     // 30: holdfast.v1.ExtendResponse
-	(*Extended)(nil),           // 31: holdfast.v1.Extended
-	(*CheckpointRequest)(nil),  // 32: holdfast.v1.CheckpointRequest
-	(*CheckpointResponse)(nil), // 33: holdfast.v1.CheckpointResponse
-	(*Checkpointed)(nil),       // 34: holdfast.v1.Checkpointed
-	(*KeepRequest)(nil),        // 35: holdfast.v1.KeepRequest
-	(*KeepResponse)(nil),       // 36: holdfast.v1.KeepResponse
-	(*LookupRequest)(nil),      // 37: holdfast.v1.LookupRequest
-	(*LookupResponse)(nil),     // 38: holdfast.v1.LookupResponse
-	(*PeekResponse)(nil),       // 39: holdfast.v1.PeekResponse
-	(*InUse)(nil),              // 40: holdfast.v1.InUse
-	(*Unused)(nil),             // 41: holdfast.v1.Unused
-	(*Record)(nil),             // 42: holdfast.v1.Record
-	(*Event)(nil),              // 43: holdfast.v1.Event
-	(*ClaimRequest)(nil),       // 44: holdfast.v1.ClaimRequest
-	(*ClaimResponse)(nil),      // 45: holdfast.v1.ClaimResponse
-	(*Claimed)(nil),            // 46: holdfast.v1.Claimed
-	(*NotClaimable)(nil),       // 47: holdfast.v1.NotClaimable
-	(*ResolveRequest)(nil),     // 48: holdfast.v1.ResolveRequest
-	(*NotExecuted)(nil),        // 49: holdfast.v1.NotExecuted
-	(*ResolveResponse)(nil),    // 50: holdfast.v1.ResolveResponse
-	(*Resolved)(nil),           // 51: holdfast.v1.Resolved
-	(*EpochsRequest)(nil),      // 52: holdfast.v1.EpochsRequest
-	(*EpochsResponse)(nil),     // 53: holdfast.v1.EpochsResponse
-	(*SessionRequest)(nil),     // 54: holdfast.v1.SessionRequest
-	(*SessionCall)(nil),        // 55: holdfast.v1.SessionCall
-	(*SessionResponse)(nil),    // 56: holdfast.v1.SessionResponse
-	(*SessionAnswer)(nil),      // 57: holdfast.v1.SessionAnswer
-	(*Failure)(nil),            // 58: holdfast.v1.Failure
-	(*TopologyRequest)(nil),    // 59: holdfast.v1.TopologyRequest
-	(*TopologyResponse)(nil),   // 60: holdfast.v1.TopologyResponse
-	(*TopologyNode)(nil),       // 61: holdfast.v1.TopologyNode
+	(Interruption)(0),          // 1: holdfast.v1.Interruption
+	(Disposition)(0),           // 2: holdfast.v1.Disposition
+	(OnFailure)(0),             // 3: holdfast.v1.OnFailure
+	(Recorded)(0),              // 4: holdfast.v1.Recorded
+	(KeyState)(0),              // 5: holdfast.v1.KeyState
+	(*Envelope)(nil),           // 6: holdfast.v1.Envelope
+	(*Header)(nil),             // 7: holdfast.v1.Header
+	(*Fingerprint)(nil),        // 8: holdfast.v1.Fingerprint
+	(*Request)(nil),            // 9: holdfast.v1.Request
+	(*ReserveRequest)(nil),     // 10: holdfast.v1.ReserveRequest
+	(*Sender)(nil),             // 11: holdfast.v1.Sender
+	(*SenderField)(nil),        // 12: holdfast.v1.SenderField
+	(*ReserveResponse)(nil),    // 13: holdfast.v1.ReserveResponse
+	(*Epoch)(nil),              // 14: holdfast.v1.Epoch
+	(*Granted)(nil),            // 15: holdfast.v1.Granted
+	(*FencingToken)(nil),       // 16: holdfast.v1.FencingToken
+	(*CheckpointData)(nil),     // 17: holdfast.v1.CheckpointData
+	(*Replay)(nil),             // 18: holdfast.v1.Replay
+	(*Mismatch)(nil),           // 19: holdfast.v1.Mismatch
+	(*OtherCaller)(nil),        // 20: holdfast.v1.OtherCaller
+	(*InProgress)(nil),         // 21: holdfast.v1.InProgress
+	(*OutcomeUnknown)(nil),     // 22: holdfast.v1.OutcomeUnknown
+	(*InDoubt)(nil),            // 23: holdfast.v1.InDoubt
+	(*Superseded)(nil),         // 24: holdfast.v1.Superseded
+	(*Expired)(nil),            // 25: holdfast.v1.Expired
+	(*Limited)(nil),            // 26: holdfast.v1.Limited
+	(*StaleToken)(nil),         // 27: holdfast.v1.StaleToken
+	(*EndRequest)(nil),         // 28: holdfast.v1.EndRequest
+	(*EndResponse)(nil),        // 29: holdfast.v1.EndResponse
+	(*Stored)(nil),             // 30: holdfast.v1.Stored
+	(*Unsettled)(nil),          // 31: holdfast.v1.Unsettled
+	(*Late)(nil),               // 32: holdfast.v1.Late
+	(*WithdrawResponse)(nil),   // 33: holdfast.v1.WithdrawResponse
+	(*CompleteRequest)(nil),    // 34: holdfast.v1.CompleteRequest
+	(*CompleteResponse)(nil),   // 35: holdfast.v1.CompleteResponse
+	(*Completed)(nil),          // 36: holdfast.v1.Completed
+	(*ReleaseRequest)(nil),     // 37: holdfast.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),    // 38: holdfast.v1.ReleaseResponse
+	(*Released)(nil),           // 39: holdfast.v1.Released
+	(*ExtendRequest)(nil),      // 40: holdfast.v1.ExtendRequest
+	(*ExtendResponse)(nil),     // 41: holdfast.v1.ExtendResponse
+	(*Extended)(nil),           // 42: holdfast.v1.Extended
+	(*CheckpointRequest)(nil),  // 43: holdfast.v1.CheckpointRequest
+	(*CheckpointResponse)(nil), // 44: holdfast.v1.CheckpointResponse
+	(*Checkpointed)(nil),       // 45: holdfast.v1.Checkpointed
+	(*KeepRequest)(nil),        // 46: holdfast.v1.KeepRequest
+	(*KeepResponse)(nil),       // 47: holdfast.v1.KeepResponse
+	(*LookupRequest)(nil),      // 48: holdfast.v1.LookupRequest
+	(*LookupResponse)(nil),     // 49: holdfast.v1.LookupResponse
+	(*PeekResponse)(nil),       // 50: holdfast.v1.PeekResponse
+	(*InUse)(nil),              // 51: holdfast.v1.InUse
+	(*Unused)(nil),             // 52: holdfast.v1.Unused
+	(*Record)(nil),             // 53: holdfast.v1.Record
+	(*Event)(nil),              // 54: holdfast.v1.Event
+	(*ClaimRequest)(nil),       // 55: holdfast.v1.ClaimRequest
+	(*ClaimResponse)(nil),      // 56: holdfast.v1.ClaimResponse
+	(*Claimed)(nil),            // 57: holdfast.v1.Claimed
+	(*NotClaimable)(nil),       // 58: holdfast.v1.NotClaimable
+	(*ResolveRequest)(nil),     // 59: holdfast.v1.ResolveRequest
+	(*NotExecuted)(nil),        // 60: holdfast.v1.NotExecuted
+	(*ResolveResponse)(nil),    // 61: holdfast.v1.ResolveResponse
+	(*Resolved)(nil),           // 62: holdfast.v1.Resolved
+	(*EpochsRequest)(nil),      // 63: holdfast.v1.EpochsRequest
+	(*EpochsResponse)(nil),     // 64: holdfast.v1.EpochsResponse
+	(*SessionRequest)(nil),     // 65: holdfast.v1.SessionRequest
+	(*SessionCall)(nil),        // 66: holdfast.v1.SessionCall
+	(*SessionResponse)(nil),    // 67: holdfast.v1.SessionResponse
+	(*SessionAnswer)(nil),      // 68: holdfast.v1.SessionAnswer
+	(*Failure)(nil),            // 69: holdfast.v1.Failure
+	(*TopologyRequest)(nil),    // 70: holdfast.v1.TopologyRequest
+	(*TopologyResponse)(nil),   // 71: holdfast.v1.TopologyResponse
+	(*TopologyNode)(nil),       // 72: holdfast.v1.TopologyNode
 }
 var file_holdfast_v1_reservations_proto_depIdxs = []int32{
-	4,   // 0: holdfast.v1.Envelope.headers:type_name -> holdfast.v1.Header
-	6,   // 1: holdfast.v1.Fingerprint.request:type_name -> holdfast.v1.Request
-	4,   // 2: holdfast.v1.Request.headers:type_name -> holdfast.v1.Header
-	5,   // 3: holdfast.v1.ReserveRequest.fingerprint:type_name -> holdfast.v1.Fingerprint
+	7,   // 0: holdfast.v1.Envelope.headers:type_name -> holdfast.v1.Header
+	9,   // 1: holdfast.v1.Fingerprint.request:type_name -> holdfast.v1.Request
+	7,   // 2: holdfast.v1.Request.headers:type_name -> holdfast.v1.Header
+	8,   // 3: holdfast.v1.ReserveRequest.fingerprint:type_name -> holdfast.v1.Fingerprint
 	0,   // 4: holdfast.v1.ReserveRequest.kind:type_name -> holdfast.v1.WorkKind
-	10,  // 5: holdfast.v1.ReserveResponse.granted:type_name -> holdfast.v1.Granted
-	13,  // 6: holdfast.v1.ReserveResponse.replay:type_name -> holdfast.v1.Replay
-	14,  // 7: holdfast.v1.ReserveResponse.mismatch:type_name -> holdfast.v1.Mismatch
-	16,  // 8: holdfast.v1.ReserveResponse.in_progress:type_name -> holdfast.v1.InProgress
-	17,  // 9: holdfast.v1.ReserveResponse.outcome_unknown:type_name -> holdfast.v1.OutcomeUnknown
-	18,  // 10: holdfast.v1.ReserveResponse.in_doubt:type_name -> holdfast.v1.InDoubt
-	19,  // 11: holdfast.v1.ReserveResponse.superseded:type_name -> holdfast.v1.Superseded
-	20,  // 12: holdfast.v1.ReserveResponse.expired:type_name -> holdfast.v1.Expired
-	21,  // 13: holdfast.v1.ReserveResponse.limited:type_name -> holdfast.v1.Limited
-	15,  // 14: holdfast.v1.ReserveResponse.other_caller:type_name -> holdfast.v1.OtherCaller
-	9,   // 15: holdfast.v1.ReserveResponse.epoch:type_name -> holdfast.v1.Epoch
-	11,  // 16: holdfast.v1.Granted.fencing:type_name -> holdfast.v1.FencingToken
-	12,  // 17: holdfast.v1.Granted.checkpoint:type_name -> holdfast.v1.CheckpointData
-	3,   // 18: holdfast.v1.Replay.envelope:type_name -> holdfast.v1.Envelope
-	11,  // 19: holdfast.v1.Replay.fencing:type_name -> holdfast.v1.FencingToken
-	12,  // 20: holdfast.v1.OutcomeUnknown.checkpoint:type_name -> holdfast.v1.CheckpointData
-	2,   // 21: holdfast.v1.StaleToken.state:type_name -> holdfast.v1.KeyState
-	3,   // 22: holdfast.v1.CompleteRequest.envelope:type_name -> holdfast.v1.Envelope
-	25,  // 23: holdfast.v1.CompleteResponse.completed:type_name -> holdfast.v1.Completed
-	9,   // 24: holdfast.v1.CompleteResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,   // 25: holdfast.v1.Completed.recorded:type_name -> holdfast.v1.Recorded
-	3,   // 26: holdfast.v1.ReleaseRequest.refusal:type_name -> holdfast.v1.Envelope
-	28,  // 27: holdfast.v1.ReleaseResponse.released:type_name -> holdfast.v1.Released
-	22,  // 28: holdfast.v1.ReleaseResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	9,   // 29: holdfast.v1.ReleaseResponse.epoch:type_name -> holdfast.v1.Epoch
-	31,  // 30: holdfast.v1.ExtendResponse.extended:type_name -> holdfast.v1.Extended
-	22,  // 31: holdfast.v1.ExtendResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	9,   // 32: holdfast.v1.ExtendResponse.epoch:type_name -> holdfast.v1.Epoch
-	12,  // 33: holdfast.v1.CheckpointRequest.checkpoint:type_name -> holdfast.v1.CheckpointData
-	34,  // 34: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
-	22,  // 35: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	9,   // 36: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
-	7,   // 37: holdfast.v1.KeepRequest.reserve:type_name -> holdfast.v1.ReserveRequest
-	6,   // 38: holdfast.v1.KeepRequest.delivery:type_name -> holdfast.v1.Request
-	9,   // 39: holdfast.v1.KeepResponse.epoch:type_name -> holdfast.v1.Epoch
-	42,  // 40: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
-	9,   // 41: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
-	13,  // 42: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
-	14,  // 43: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
-	40,  // 44: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
-	41,  // 45: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
-	15,  // 46: holdfast.v1.PeekResponse.other_caller:type_name -> holdfast.v1.OtherCaller
-	9,   // 47: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
-	2,   // 48: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
-	11,  // 49: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
-	12,  // 50: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
-	3,   // 51: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
-	43,  // 52: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
-	6,   // 53: holdfast.v1.Record.delivery:type_name -> holdfast.v1.Request
-	11,  // 54: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
-	46,  // 55: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
-	47,  // 56: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
-	21,  // 57: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
-	9,   // 58: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
-	10,  // 59: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
-	2,   // 60: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
-	11,  // 61: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
-	3,   // 62: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
-	49,  // 63: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
-	51,  // 64: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
-	22,  // 65: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	9,   // 66: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
-	2,   // 67: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
-	9,   // 68: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
-	55,  // 69: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
-	7,   // 70: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
-	23,  // 71: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
-	26,  // 72: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
-	29,  // 73: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
-	32,  // 74: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
-	37,  // 75: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
-	44,  // 76: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
-	48,  // 77: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
-	7,   // 78: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
-	35,  // 79: holdfast.v1.SessionCall.keep:type_name -> holdfast.v1.KeepRequest
-	57,  // 80: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
-	8,   // 81: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
-	24,  // 82: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
-	27,  // 83: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
-	30,  // 84: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
-	33,  // 85: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
-	38,  // 86: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
-	45,  // 87: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
-	50,  // 88: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
-	39,  // 89: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
-	36,  // 90: holdfast.v1.SessionAnswer.keep:type_name -> holdfast.v1.KeepResponse
-	58,  // 91: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
-	61,  // 92: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
-	7,   // 93: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
-	23,  // 94: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
-	26,  // 95: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
-	29,  // 96: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
-	32,  // 97: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
-	35,  // 98: holdfast.v1.Reservations.Keep:input_type -> holdfast.v1.KeepRequest
-	37,  // 99: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
-	7,   // 100: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
-	44,  // 101: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
-	48,  // 102: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
-	52,  // 103: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
-	54,  // 104: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
-	59,  // 105: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
-	8,   // 106: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
-	24,  // 107: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
-	27,  // 108: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
-	30,  // 109: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
-	33,  // 110: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
-	36,  // 111: holdfast.v1.Reservations.Keep:output_type -> holdfast.v1.KeepResponse
-	38,  // 112: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
-	39,  // 113: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
-	45,  // 114: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
-	50,  // 115: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
-	53,  // 116: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
-	56,  // 117: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
-	60,  // 118: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
-	106, // [106:119] is the sub-list for method output_type
-	93,  // [93:106] is the sub-list for method input_type
-	93,  // [93:93] is the sub-list for extension type_name
-	93,  // [93:93] is the sub-list for extension extendee
-	0,   // [0:93] is the sub-list for field type_name
+	11,  // 5: holdfast.v1.ReserveRequest.sender:type_name -> holdfast.v1.Sender
+	12,  // 6: holdfast.v1.Sender.fields:type_name -> holdfast.v1.SenderField
+	15,  // 7: holdfast.v1.ReserveResponse.granted:type_name -> holdfast.v1.Granted
+	18,  // 8: holdfast.v1.ReserveResponse.replay:type_name -> holdfast.v1.Replay
+	19,  // 9: holdfast.v1.ReserveResponse.mismatch:type_name -> holdfast.v1.Mismatch
+	21,  // 10: holdfast.v1.ReserveResponse.in_progress:type_name -> holdfast.v1.InProgress
+	22,  // 11: holdfast.v1.ReserveResponse.outcome_unknown:type_name -> holdfast.v1.OutcomeUnknown
+	23,  // 12: holdfast.v1.ReserveResponse.in_doubt:type_name -> holdfast.v1.InDoubt
+	24,  // 13: holdfast.v1.ReserveResponse.superseded:type_name -> holdfast.v1.Superseded
+	25,  // 14: holdfast.v1.ReserveResponse.expired:type_name -> holdfast.v1.Expired
+	26,  // 15: holdfast.v1.ReserveResponse.limited:type_name -> holdfast.v1.Limited
+	20,  // 16: holdfast.v1.ReserveResponse.other_caller:type_name -> holdfast.v1.OtherCaller
+	14,  // 17: holdfast.v1.ReserveResponse.epoch:type_name -> holdfast.v1.Epoch
+	16,  // 18: holdfast.v1.Granted.fencing:type_name -> holdfast.v1.FencingToken
+	17,  // 19: holdfast.v1.Granted.checkpoint:type_name -> holdfast.v1.CheckpointData
+	6,   // 20: holdfast.v1.Replay.envelope:type_name -> holdfast.v1.Envelope
+	16,  // 21: holdfast.v1.Replay.fencing:type_name -> holdfast.v1.FencingToken
+	17,  // 22: holdfast.v1.OutcomeUnknown.checkpoint:type_name -> holdfast.v1.CheckpointData
+	5,   // 23: holdfast.v1.StaleToken.state:type_name -> holdfast.v1.KeyState
+	0,   // 24: holdfast.v1.EndRequest.kind:type_name -> holdfast.v1.WorkKind
+	6,   // 25: holdfast.v1.EndRequest.response:type_name -> holdfast.v1.Envelope
+	7,   // 26: holdfast.v1.EndRequest.other_headers:type_name -> holdfast.v1.Header
+	1,   // 27: holdfast.v1.EndRequest.interruption:type_name -> holdfast.v1.Interruption
+	2,   // 28: holdfast.v1.EndRequest.disposition:type_name -> holdfast.v1.Disposition
+	3,   // 29: holdfast.v1.EndRequest.on_failure:type_name -> holdfast.v1.OnFailure
+	11,  // 30: holdfast.v1.EndRequest.sender:type_name -> holdfast.v1.Sender
+	30,  // 31: holdfast.v1.EndResponse.stored:type_name -> holdfast.v1.Stored
+	39,  // 32: holdfast.v1.EndResponse.released:type_name -> holdfast.v1.Released
+	31,  // 33: holdfast.v1.EndResponse.held:type_name -> holdfast.v1.Unsettled
+	31,  // 34: holdfast.v1.EndResponse.lapses:type_name -> holdfast.v1.Unsettled
+	32,  // 35: holdfast.v1.EndResponse.late:type_name -> holdfast.v1.Late
+	27,  // 36: holdfast.v1.EndResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	14,  // 37: holdfast.v1.EndResponse.epoch:type_name -> holdfast.v1.Epoch
+	18,  // 38: holdfast.v1.Late.first:type_name -> holdfast.v1.Replay
+	14,  // 39: holdfast.v1.WithdrawResponse.epoch:type_name -> holdfast.v1.Epoch
+	6,   // 40: holdfast.v1.CompleteRequest.envelope:type_name -> holdfast.v1.Envelope
+	36,  // 41: holdfast.v1.CompleteResponse.completed:type_name -> holdfast.v1.Completed
+	14,  // 42: holdfast.v1.CompleteResponse.epoch:type_name -> holdfast.v1.Epoch
+	4,   // 43: holdfast.v1.Completed.recorded:type_name -> holdfast.v1.Recorded
+	6,   // 44: holdfast.v1.ReleaseRequest.refusal:type_name -> holdfast.v1.Envelope
+	39,  // 45: holdfast.v1.ReleaseResponse.released:type_name -> holdfast.v1.Released
+	27,  // 46: holdfast.v1.ReleaseResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	14,  // 47: holdfast.v1.ReleaseResponse.epoch:type_name -> holdfast.v1.Epoch
+	42,  // 48: holdfast.v1.ExtendResponse.extended:type_name -> holdfast.v1.Extended
+	27,  // 49: holdfast.v1.ExtendResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	14,  // 50: holdfast.v1.ExtendResponse.epoch:type_name -> holdfast.v1.Epoch
+	17,  // 51: holdfast.v1.CheckpointRequest.checkpoint:type_name -> holdfast.v1.CheckpointData
+	45,  // 52: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
+	27,  // 53: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	14,  // 54: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
+	10,  // 55: holdfast.v1.KeepRequest.reserve:type_name -> holdfast.v1.ReserveRequest
+	9,   // 56: holdfast.v1.KeepRequest.delivery:type_name -> holdfast.v1.Request
+	14,  // 57: holdfast.v1.KeepResponse.epoch:type_name -> holdfast.v1.Epoch
+	53,  // 58: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
+	14,  // 59: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
+	18,  // 60: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
+	19,  // 61: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
+	51,  // 62: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
+	52,  // 63: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
+	20,  // 64: holdfast.v1.PeekResponse.other_caller:type_name -> holdfast.v1.OtherCaller
+	14,  // 65: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
+	5,   // 66: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
+	16,  // 67: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
+	17,  // 68: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
+	6,   // 69: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
+	54,  // 70: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
+	9,   // 71: holdfast.v1.Record.delivery:type_name -> holdfast.v1.Request
+	16,  // 72: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
+	57,  // 73: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
+	58,  // 74: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
+	26,  // 75: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
+	14,  // 76: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
+	15,  // 77: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
+	5,   // 78: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
+	16,  // 79: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
+	6,   // 80: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
+	60,  // 81: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
+	62,  // 82: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
+	27,  // 83: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	14,  // 84: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
+	5,   // 85: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
+	14,  // 86: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
+	66,  // 87: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
+	10,  // 88: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
+	34,  // 89: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
+	37,  // 90: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
+	40,  // 91: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
+	43,  // 92: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
+	48,  // 93: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
+	55,  // 94: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
+	59,  // 95: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
+	10,  // 96: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
+	46,  // 97: holdfast.v1.SessionCall.keep:type_name -> holdfast.v1.KeepRequest
+	28,  // 98: holdfast.v1.SessionCall.end:type_name -> holdfast.v1.EndRequest
+	10,  // 99: holdfast.v1.SessionCall.withdraw:type_name -> holdfast.v1.ReserveRequest
+	68,  // 100: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
+	13,  // 101: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
+	35,  // 102: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
+	38,  // 103: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
+	41,  // 104: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
+	44,  // 105: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
+	49,  // 106: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
+	56,  // 107: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
+	61,  // 108: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
+	50,  // 109: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
+	47,  // 110: holdfast.v1.SessionAnswer.keep:type_name -> holdfast.v1.KeepResponse
+	29,  // 111: holdfast.v1.SessionAnswer.end:type_name -> holdfast.v1.EndResponse
+	33,  // 112: holdfast.v1.SessionAnswer.withdraw:type_name -> holdfast.v1.WithdrawResponse
+	69,  // 113: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
+	72,  // 114: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
+	10,  // 115: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
+	28,  // 116: holdfast.v1.Reservations.End:input_type -> holdfast.v1.EndRequest
+	10,  // 117: holdfast.v1.Reservations.Withdraw:input_type -> holdfast.v1.ReserveRequest
+	34,  // 118: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
+	37,  // 119: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
+	40,  // 120: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
+	43,  // 121: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
+	46,  // 122: holdfast.v1.Reservations.Keep:input_type -> holdfast.v1.KeepRequest
+	48,  // 123: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
+	10,  // 124: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
+	55,  // 125: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
+	59,  // 126: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
+	63,  // 127: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
+	65,  // 128: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
+	70,  // 129: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
+	13,  // 130: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
+	29,  // 131: holdfast.v1.Reservations.End:output_type -> holdfast.v1.EndResponse
+	33,  // 132: holdfast.v1.Reservations.Withdraw:output_type -> holdfast.v1.WithdrawResponse
+	35,  // 133: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
+	38,  // 134: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
+	41,  // 135: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
+	44,  // 136: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
+	47,  // 137: holdfast.v1.Reservations.Keep:output_type -> holdfast.v1.KeepResponse
+	49,  // 138: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
+	50,  // 139: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
+	56,  // 140: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
+	61,  // 141: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
+	64,  // 142: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
+	67,  // 143: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
+	71,  // 144: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
+	130, // [130:145] is the sub-list for method output_type
+	115, // [115:130] is the sub-list for method input_type
+	115, // [115:115] is the sub-list for extension type_name
+	115, // [115:115] is the sub-list for extension extendee
+	0,   // [0:115] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_reservations_proto_init() }
@@ -5222,7 +6276,7 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*Fingerprint_Request)(nil),
 	}
 	file_holdfast_v1_reservations_proto_msgTypes[4].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[5].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[7].OneofWrappers = []any{
 		(*ReserveResponse_Granted)(nil),
 		(*ReserveResponse_Replay)(nil),
 		(*ReserveResponse_Mismatch)(nil),
@@ -5234,46 +6288,55 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*ReserveResponse_Limited)(nil),
 		(*ReserveResponse_OtherCaller)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[18].OneofWrappers = []any{}
 	file_holdfast_v1_reservations_proto_msgTypes[20].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[21].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[22].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[23].OneofWrappers = []any{
+		(*EndResponse_Stored)(nil),
+		(*EndResponse_Released)(nil),
+		(*EndResponse_Held)(nil),
+		(*EndResponse_Lapses)(nil),
+		(*EndResponse_Late)(nil),
+		(*EndResponse_StaleToken)(nil),
+	}
+	file_holdfast_v1_reservations_proto_msgTypes[28].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[29].OneofWrappers = []any{
 		(*CompleteResponse_Completed)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[24].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[32].OneofWrappers = []any{
 		(*ReleaseResponse_Released)(nil),
 		(*ReleaseResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[27].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[35].OneofWrappers = []any{
 		(*ExtendResponse_Extended)(nil),
 		(*ExtendResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[30].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[38].OneofWrappers = []any{
 		(*CheckpointResponse_Checkpointed)(nil),
 		(*CheckpointResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[36].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[44].OneofWrappers = []any{
 		(*PeekResponse_Replay)(nil),
 		(*PeekResponse_Mismatch)(nil),
 		(*PeekResponse_InUse)(nil),
 		(*PeekResponse_Unused)(nil),
 		(*PeekResponse_OtherCaller)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[41].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[42].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[47].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[49].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[50].OneofWrappers = []any{
 		(*ClaimResponse_Claimed)(nil),
 		(*ClaimResponse_NotClaimable)(nil),
 		(*ClaimResponse_Limited)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[45].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[53].OneofWrappers = []any{
 		(*ResolveRequest_Executed)(nil),
 		(*ResolveRequest_NotExecuted)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[47].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[55].OneofWrappers = []any{
 		(*ResolveResponse_Resolved)(nil),
 		(*ResolveResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[52].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[60].OneofWrappers = []any{
 		(*SessionCall_Reserve)(nil),
 		(*SessionCall_Complete)(nil),
 		(*SessionCall_Release)(nil),
@@ -5284,8 +6347,10 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionCall_Resolve)(nil),
 		(*SessionCall_Peek)(nil),
 		(*SessionCall_Keep)(nil),
+		(*SessionCall_End)(nil),
+		(*SessionCall_Withdraw)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[54].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[62].OneofWrappers = []any{
 		(*SessionAnswer_Reserve)(nil),
 		(*SessionAnswer_Complete)(nil),
 		(*SessionAnswer_Release)(nil),
@@ -5296,16 +6361,18 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionAnswer_Resolve)(nil),
 		(*SessionAnswer_Peek)(nil),
 		(*SessionAnswer_Keep)(nil),
+		(*SessionAnswer_End)(nil),
+		(*SessionAnswer_Withdraw)(nil),
 		(*SessionAnswer_Failure)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[57].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[65].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_reservations_proto_rawDesc), len(file_holdfast_v1_reservations_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   59,
+			NumEnums:      6,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

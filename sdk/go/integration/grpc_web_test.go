@@ -92,26 +92,12 @@ func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
 	}
 }
 
-func TestGRPCWebIsObservedByItsStatus(t *testing.T) {
-	for _, sendsMessage := range []bool{false, true} {
-		events := make(chan holdfast.Event, 1)
-		m := protection(store.Client(t), holdfast.Options{Stage: holdfast.StageObserve, Repeatable: true, OnVerdict: func(e holdfast.Event) { events <- e }})
-		address := serve(t, m.Handler(webCharges(sendsMessage)))
-		for code, want := range map[string]holdfast.Verdict{"not_found": holdfast.Executed, "unavailable": holdfast.Released} {
-			callWeb(t, address, code)
-			check.Equal(t, check.Receive(t, events).Verdict, want)
-		}
-	}
-}
-
-func TestAGRPCWebResponseThatIsNotHeldEndsByItsHeaders(t *testing.T) {
-	for status, want := range map[string]string{"": "executed", "14": "unknown"} {
-		handler := holdfast.Response{Header: http.Header{"Content-Type": {"application/grpc-web"}}, Body: make([]byte, 1<<20)}
-		if status != "" {
-			handler.Header.Set("Grpc-Status", status)
-		}
-		response := check.Must(http.DefaultClient.Do(request(t.Context(), serve(t, protection(store.Client(t), holdfast.Options{Repeatable: true}).Handler(handler)), "k")))
-		textOf(response, nil)
-		check.Equal(t, response.Header.Get("Idempotency-Status"), want)
+func TestGRPCWebIsObservedByTheStatusInItsHeaders(t *testing.T) {
+	events := make(chan holdfast.Event, 1)
+	m := protection(store.Client(t), holdfast.Options{Stage: holdfast.StageObserve, OnVerdict: func(e holdfast.Event) { events <- e }})
+	address := serve(t, m.Handler(webCharges(false)))
+	for code, want := range map[string]holdfast.Verdict{"not_found": holdfast.Executed, "unimplemented": holdfast.Released} {
+		callWeb(t, address, code)
+		check.Equal(t, check.Receive(t, events).Verdict, want)
 	}
 }

@@ -58,6 +58,7 @@ type mount struct {
 	MaxRequestBytes int    `json:"max_request_bytes"`
 	MaxHeldBytes    int    `json:"max_held_bytes"`
 	ScopeHeader     string `json:"scope_header"`
+	CallerHeader    string `json:"caller_header"`
 	Repeatable      bool
 	SharedKeys      bool `json:"shared_keys"`
 	BodyParser      bool `json:"body_parser"`
@@ -129,6 +130,9 @@ func (m mount) options(tenant string) holdfast.Options {
 	}
 	if m.ScopeHeader != "" {
 		o.Scope = func(r *http.Request) string { return r.Header.Get(m.ScopeHeader) }
+	}
+	if m.CallerHeader != "" {
+		o.Caller = func(r *http.Request) string { return r.Header.Get(m.CallerHeader) }
 	}
 	switch {
 	case m.Key.Header != "":

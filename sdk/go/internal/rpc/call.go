@@ -74,7 +74,7 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 	r.isLocal = r.isReserve && c.local.has(reserved)
 	// A send that is given up may still arrive, even after later calls. A late copy of another call would replace a
 	// newer checkpoint or lease, or claim the key again.
-	r.mayMove = r.isReserve || call.GetComplete() != nil || call.GetRelease() != nil || call.GetLookup() != nil
+	r.mayMove = r.isReserve || endsGrant(call) || call.GetLookup() != nil
 	r.isInProgress = func() bool { return a.GetReserve().GetInProgress() != nil }
 	if ctx.Value(failsOpenKey{}) != nil {
 		r.failing = &failingCall{cluster: c}
@@ -88,9 +88,9 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 		a.Sent = time.Now()
 		a.SessionAnswer, failure = to.session.call(ctx, call, to.kind)
 		a.HasLostSend = a.HasLostSend || failure != nil && !failure.Definite
-		epoch := cmp.Or(a.GetReserve().GetEpoch(), a.GetComplete().GetEpoch(), a.GetRelease().GetEpoch(),
+		epoch := cmp.Or(a.GetReserve().GetEpoch(), a.GetEnd().GetEpoch(), a.GetComplete().GetEpoch(), a.GetRelease().GetEpoch(),
 			a.GetExtend().GetEpoch(), a.GetCheckpoint().GetEpoch(), a.GetLookup().GetEpoch(),
-			a.GetClaim().GetEpoch(), a.GetResolve().GetEpoch())
+			a.GetClaim().GetEpoch(), a.GetResolve().GetEpoch(), a.GetWithdraw().GetEpoch())
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if epoch != nil && !c.view.applyEpoch(epoch, to.node.far) {
@@ -102,8 +102,8 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 		failure.failingSince = r.failing.since
 	}
 	c.local.recordGrant(reserved, a.GetReserve().GetGranted())
-	if completed := a.GetComplete(); completed != nil && len(c.config.OtherRegions) > 0 {
-		c.recent.keep(call.GetComplete(), completed)
+	if len(c.config.OtherRegions) > 0 {
+		c.recent.keep(call, a.SessionAnswer)
 	}
 	return a, failure
 }

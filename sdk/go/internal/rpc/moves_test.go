@@ -94,10 +94,8 @@ func TestOnlyAnotherKnownNodeCanNameALeader(t *testing.T) {
 }
 
 func TestAStaleReleaseStartsAWithdrawalOnlyIfTheKeyIsInProgress(t *testing.T) {
-	check.Equal(t, StartsWithdrawal(nil), false)
 	for state, name := range pb.KeyState_name {
-		stale := &pb.ReleaseResponse_StaleToken{StaleToken: &pb.StaleToken{State: pb.KeyState(state)}}
-		check.Equal(t, StartsWithdrawal(&pb.ReleaseResponse{Outcome: stale}), name == "KEY_STATE_HELD")
+		check.Equal(t, StartsWithdrawal(&pb.StaleToken{State: pb.KeyState(state)}), name == "KEY_STATE_HELD")
 	}
 }
 

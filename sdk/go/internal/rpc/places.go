@@ -27,13 +27,17 @@ const (
 
 func kindOf(call *pb.SessionCall, wait time.Duration) kind {
 	switch {
-	case call.GetComplete() != nil || call.GetRelease() != nil || call.GetExtend() != nil || call.GetCheckpoint() != nil:
+	case endsGrant(call) || call.GetExtend() != nil || call.GetCheckpoint() != nil:
 		return ofGrant
 	case wait > 0:
 		return waitsForAttempt
 	default:
 		return newCall
 	}
+}
+
+func endsGrant(call *pb.SessionCall) bool {
+	return call.GetEnd() != nil || call.GetComplete() != nil || call.GetRelease() != nil
 }
 
 // nodeLoad is what a node's own messages say about its load.

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -33,7 +34,7 @@ type recentCompletions struct {
 }
 
 type keptCompletion struct {
-	request          *pb.CompleteRequest
+	call             *pb.SessionCall
 	size             int
 	epoch            homeEpoch
 	confirmed, until time.Time
@@ -45,16 +46,22 @@ type homeEpoch struct {
 	number uint64
 }
 
-func (r *recentCompletions) keep(request *pb.CompleteRequest, response *pb.CompleteResponse) {
-	at, completed, now := response.GetEpoch(), response.GetCompleted(), time.Now()
+// keep ignores all calls but a Complete or an End whose response is the stored one.
+func (r *recentCompletions) keep(call *pb.SessionCall, answer *pb.SessionAnswer) {
+	completed, stored := answer.GetComplete().GetCompleted(), answer.GetEnd().GetStored()
+	if stored == nil && (completed == nil || completed.Recorded == pb.Recorded_RECORDED_LATE) {
+		return
+	}
+	at, now := cmp.Or(answer.GetComplete().GetEpoch(), answer.GetEnd().GetEpoch()), time.Now()
 	// Only its own region completes a local grant, which has epoch 0.
-	if at == nil || strings.HasPrefix(request.GetToken(), "0.") || completed.GetRecorded() == pb.Recorded_RECORDED_LATE {
+	if at == nil || strings.HasPrefix(cmp.Or(call.GetComplete().GetToken(), call.GetEnd().GetToken()), "0.") {
 		return
 	}
 	// The key of an expired record may have been used again.
-	age := min(maxCompletionAge, time.UnixMilli(int64(completed.GetExpiresAtUnixMs())).Sub(now))
+	expires := time.UnixMilli(int64(cmp.Or(completed.GetExpiresAtUnixMs(), stored.GetExpiresAtUnixMs())))
+	age := min(maxCompletionAge, expires.Sub(now))
 	kept := &keptCompletion{
-		request: proto.CloneOf(request), size: proto.Size(request),
+		call: proto.CloneOf(call), size: proto.Size(call),
 		epoch: homeEpoch{homePartition{at.Home, at.Partition}, at.Epoch}, confirmed: now, until: now.Add(age),
 	}
 	r.mu.Lock()
@@ -126,7 +133,7 @@ func (c *Cluster) repeat(n *node, kept *keptCompletion) {
 	c.mu.Unlock()
 	to.kind, to.patience = ofGrant, &patience{limit: c.config.SendTimeout, deadline: time.Now().Add(c.config.Timeout)}
 	failure := c.sendOnce(c.ctx, to, c.config.SendTimeout, func(ctx context.Context, to target) *Failure {
-		_, failure := to.session.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Complete{Complete: kept.request}}, to.kind)
+		_, failure := to.session.call(ctx, &pb.SessionCall{Call: kept.call.Call}, to.kind)
 		return failure
 	})
 	kept.isSettled = failure == nil || !failure.isTemporary()

@@ -53,11 +53,11 @@ func (c *Cluster) Withdraw(reserve *pb.ReserveRequest) {
 	}
 }
 
-// StartsWithdrawal reports whether a lost Reserve is withdrawn after this answer to the release of its grant. A resent
-// Release is stale if a lost Reserve was granted in between. Other states do not count: after a completion the request
-// has run, and a failover may bring its grant back.
-func StartsWithdrawal(answer *pb.ReleaseResponse) bool {
-	return answer.GetReleased() != nil || answer.GetStaleToken().GetState() == pb.KeyState_KEY_STATE_HELD
+// StartsWithdrawal reports whether a lost Reserve is withdrawn after the release of its grant. stale is nil if that has
+// succeeded. A resent call is stale if a lost Reserve was granted in between. Other states do not count: after a completion
+// the request has run, and a failover may bring its grant back.
+func StartsWithdrawal(stale *pb.StaleToken) bool {
+	return stale == nil || stale.State == pb.KeyState_KEY_STATE_HELD
 }
 
 // withdrawalRound doubles its batches until one fails as a whole, so an outage costs one call at a time.
@@ -97,19 +97,9 @@ func (c *Cluster) checkNext() bool {
 }
 
 func (c *Cluster) checkFailedReserve(failed *failedReserve) *Failure {
-	tenant, key := failed.reserve.Tenant, failed.reserve.Key
-	// Without the lookup, the resend would make a grant where there is none.
-	lookup := &pb.LookupRequest{Tenant: tenant, Key: key}
-	answer, failure := c.Call(c.ctx, tenant, key, &pb.SessionCall{Call: &pb.SessionCall_Lookup{Lookup: lookup}})
-	state := answer.GetLookup().GetRecord().GetState()
-	if state == pb.KeyState_KEY_STATE_HELD {
-		answer, failure = c.Call(c.ctx, tenant, key, &pb.SessionCall{Call: &pb.SessionCall_Reserve{Reserve: failed.reserve}})
-		if granted := answer.GetReserve().GetGranted(); granted != nil {
-			release := &pb.ReleaseRequest{Tenant: tenant, Key: key, Token: granted.Token}
-			_, failure = c.Call(c.ctx, tenant, key, &pb.SessionCall{Call: &pb.SessionCall_Release{Release: release}})
-		}
-	}
-	if state == pb.KeyState_KEY_STATE_COMPLETED {
+	call := &pb.SessionCall{Call: &pb.SessionCall_Withdraw{Withdraw: failed.reserve}}
+	answer, failure := c.Call(c.ctx, failed.reserve.Tenant, failed.reserve.Key, call)
+	if answer.GetWithdraw().GetCompleted() {
 		failed.checksLeft = 0
 	} else if failure == nil {
 		failed.checksLeft--
