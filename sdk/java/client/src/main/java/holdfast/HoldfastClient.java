@@ -7,6 +7,7 @@ import holdfast.internal.Bytes;
 import holdfast.internal.Caller;
 import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
+import holdfast.internal.Ending;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Grant;
 import holdfast.internal.KeyPages;
@@ -219,14 +220,18 @@ public final class HoldfastClient implements AutoCloseable {
                     || execution.state().isSpent(e)) {
                 ThreadContext.ownOrSubmitter().ifPresent(outer -> outer.state().markSpent(e));
             }
-            leaveUnrecorded(execution, Grant.causeOf(e));
+            var ending = new Ending();
+            ending.exception = Ending.typeOf(e);
+            // Unless a framework does that, the lease paces the redeliveries of work that keeps failing.
+            ending.mayContinue = !execution.state().expectsRetry();
+            end(execution, ending);
             throw e;
         } finally {
             ThreadContext.ownOrSubmitter().ifPresent(outer -> outer.state().noteReceivedBy(execution.state()));
         }
         if (envelope == null) {
             // The effect has run to its end, and must not run again.
-            settle(execution, Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED, null));
+            settle(execution, Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED));
             throw new NullPointerException("the effect returned null: return Envelope.of(204)");
         }
         return settle(execution, envelope);
@@ -234,8 +239,9 @@ public final class HoldfastClient implements AutoCloseable {
 
     private Result settle(Execution execution, Envelope envelope) {
         if (execution.disposition().orElse(Disposition.STORED) != Disposition.STORED) {
-            String cause = envelope.status() < 400 ? null : "status " + envelope.status();
-            return new Result(envelope, leaveUnrecorded(execution, cause));
+            var ending = new Ending();
+            ending.response = Envelope.of(envelope.status());
+            return new Result(envelope, end(execution, ending));
         }
         CompletableFuture<Boolean> commit = execution.state().commit().orElse(null);
         if (commit == null) {
@@ -247,7 +253,9 @@ public final class HoldfastClient implements AutoCloseable {
             } else {
                 Warnings.warnWithStack(
                         "a result is not stored, because the transaction of its caller has not committed");
-                execution.grant().lapseNow(false, "exception rollback", Deadline.in(deadline));
+                var ending = new Ending();
+                ending.exception = "rollback";
+                execution.grant().end(ending, Deadline.in(deadline));
             }
         });
         return new Result(envelope, Result.Status.EXECUTED);
@@ -255,25 +263,15 @@ public final class HoldfastClient implements AutoCloseable {
 
     Result complete(Grant grant, Envelope envelope) {
         Completion.Report report = grant.complete(envelope, Deadline.in(deadline));
-        return Optional.ofNullable(report.first())
-                .flatMap(first -> Envelopes.replayable(first.envelope()))
-                .map(first -> new Result(first, Result.Status.REPLAYED))
-                .orElse(new Result(
-                        envelope, report.expiresAt() == null ? Result.Status.UNRECORDED : Result.Status.EXECUTED));
+        return report.first() == null ? new Result(envelope, report.status()) : replay(report.first());
     }
 
-    private Result.Status leaveUnrecorded(Execution execution, String cause) {
-        if (execution.disposition().orElse(null) == Disposition.RELEASED
-                && execution.grant().release(null)) {
-            return Result.Status.RELEASED;
-        }
-        if (execution.state().expectsRetry() && execution.disposition().orElse(null) != Disposition.LAPSES) {
-            execution.grant().lapseNow(false, cause, Deadline.in(deadline));
-        } else {
-            // The lease paces the redeliveries of work that keeps failing.
-            execution.grant().lapse(cause, Deadline.in(deadline));
-        }
-        return Result.Status.UNKNOWN;
+    /** Ends an execution that has no result to store. */
+    private Result.Status end(Execution execution, Ending ending) {
+        ending.disposition = execution.disposition().orElse(null);
+        boolean isReleased =
+                execution.grant().end(ending, Deadline.in(deadline)).status() == Result.Status.RELEASED;
+        return isReleased ? Result.Status.RELEASED : Result.Status.UNKNOWN;
     }
 
     /** The settings of a client. Invalid ones throw {@link IllegalArgumentException}. */

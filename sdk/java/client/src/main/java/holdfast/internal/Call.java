@@ -26,8 +26,8 @@ public record Call(
         String key,
         Deadline limit,
         boolean isNewRequest) {
-    private static final Set<String> OF_GRANT = Set.of("complete", "release", "extend", "checkpoint");
-    private static final Set<String> MOVABLE = Set.of("reserve", "complete", "release", "keys", "contract");
+    private static final Set<String> OF_GRANT = Set.of("end", "complete", "release", "extend", "checkpoint");
+    private static final Set<String> MOVABLE = Set.of("reserve", "end", "complete", "release", "keys", "contract");
 
     public Call(String name, String rest, Map<String, Object> body, String tenant, String key, Deadline limit) {
         this(name, rest, body, tenant, key, limit, false);

@@ -100,7 +100,7 @@ public final class Caller implements AutoCloseable {
             }
             startProbes();
             T value = sendWithCurrentToken(call, failing, answer -> {
-                if (call.name().equals("complete") && !settings.elsewhere().isEmpty()) {
+                if (!settings.elsewhere().isEmpty()) {
                     recent.keep(call, answer);
                 }
                 return decode.apply(answer);

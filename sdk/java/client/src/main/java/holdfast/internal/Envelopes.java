@@ -23,11 +23,10 @@ public final class Envelopes {
     /** The digest of a whole request of which the store has compared only the beginning. */
     public static final String REQUEST_SHA256 = "holdfast-request-sha256";
     /** Marks the response of a failure, after which the work may have happened. */
-    public static final Header FAILURE = new Header("holdfast-outcome", "unknown");
+    private static final Header FAILURE = new Header("holdfast-outcome", "unknown");
 
     public static final Pattern HEADER_NAME = Pattern.compile("[!#$%&'*+.^`|~\\w-]+");
 
-    private static final int MAX_HEADER_LINES = 128;
     private static final Set<String> REFUSALS = Set.of("envelope-too-large", "envelope-invalid", "body-too-large");
     private static final Pattern HEADER_VALUE = Pattern.compile("[\\t\\x20-\\x7e\\x80-\\xff]*");
     /** They belong to one connection, moment, caller or trace. */
@@ -40,18 +39,20 @@ public final class Envelopes {
     private Envelopes() {}
 
     public static boolean isNeverStored(String name) {
-        return NEVER_STORED.contains(name)
-                || name.startsWith("holdfast-")
+        return NEVER_STORED.contains(name) || isReserved(name);
+    }
+
+    /** Whether a header is one of the protocol's own. */
+    public static boolean isReserved(String name) {
+        return name.startsWith("holdfast-")
                 || name.startsWith("idempotency-")
                 || name.startsWith("idempotent-")
                 || name.startsWith("repeatability-");
     }
 
-    /** Stands for a response of which only the status is stored. The digest may be null. */
-    public static Envelope statusOnly(int status, String reason, String sha256) {
-        Header why = new Header(UNAVAILABLE, reason);
-        return new Envelope(
-                status, sha256 == null ? List.of(why) : List.of(why, new Header(BODY_SHA256, sha256)), new byte[0]);
+    /** Stands for a response of which only the status is stored. */
+    public static Envelope statusOnly(int status, String reason) {
+        return new Envelope(status, List.of(new Header(UNAVAILABLE, reason)), new byte[0]);
     }
 
     /** Drops the headers that are never stored. Empty if this is not a whole and valid HTTP response. */
@@ -82,20 +83,7 @@ public final class Envelopes {
     }
 
     static Envelope withinLimits(Envelope envelope) {
-        boolean fits =
-                envelope.body().length <= MAX_BODY_BYTES && envelope.headers().size() <= MAX_HEADER_LINES;
-        return fits ? envelope : withoutResponse(envelope);
-    }
-
-    /** The status and the marks alone always fit. */
-    static Envelope withoutResponse(Envelope envelope) {
-        Envelope outcome = statusOnly(envelope.status(), SIZE_EXCEEDED, null);
-        for (Header line : envelope.headers()) {
-            if (line.equals(FAILURE) || line.name().equals(REQUEST_SHA256)) {
-                outcome = with(outcome, line);
-            }
-        }
-        return outcome;
+        return envelope.body().length <= MAX_BODY_BYTES ? envelope : statusOnly(envelope.status(), SIZE_EXCEEDED);
     }
 
     public static boolean isValid(Header header) {

@@ -1,6 +1,7 @@
 package holdfast.internal;
 
 import java.util.Collections;
+import java.util.List;
 import java.util.Optional;
 import java.util.Set;
 import java.util.WeakHashMap;
@@ -81,8 +82,8 @@ public final class ExecutionState {
         received.addAll(inner.received);
     }
 
-    public boolean hasReceived(int status) {
-        return received.contains(status);
+    public List<Integer> receivedStatuses() {
+        return List.copyOf(received);
     }
 
     /** Returns false if another call with this default step runs or has succeeded. */

@@ -25,9 +25,8 @@ public final class FirstReserve {
             boolean failsOpen) {
         this.store = store;
         this.reservation = reservation;
-        call = store.reserveCall(reservation, product).ofNewRequest();
+        call = store.reserveCall(reservation, kind, product).ofNewRequest();
         call.body().putAll(Json.object("correlation_id", correlationId));
-        kind.addTo(call);
         failing = failsOpen ? new FailingCall(store.caller()) : null;
     }
 

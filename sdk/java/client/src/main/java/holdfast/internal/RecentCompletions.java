@@ -45,6 +45,7 @@ final class RecentCompletions {
     private record Epoch(String place, long number) {}
 
     private static final class Kept {
+        final String name;
         /** The encoded call. It is a copy, because the application may change its array. */
         final byte[] body;
 
@@ -53,8 +54,9 @@ final class RecentCompletions {
         final Deadline until;
         volatile boolean isSettled;
 
-        Kept(byte[] body, Epoch epoch, Duration age) {
-            this.body = body;
+        Kept(Call call, Epoch epoch, Duration age) {
+            name = call.name();
+            body = Json.write(call.body());
             this.epoch = epoch;
             until = confirmedAt.plus(age);
         }
@@ -66,17 +68,26 @@ final class RecentCompletions {
         this.sendTimeout = sendTimeout;
     }
 
+    /** Ignores all calls but a Complete or an End whose response is the stored one. */
     void keep(Call call, Caller.Answer answer) {
+        boolean isStored = switch (call.name()) {
+            case "complete" -> !answer.json().get("recorded").text().equals("late");
+            case "end" -> answer.json().get("outcome").text().equals("stored");
+            default -> false;
+        };
+        if (!isStored) {
+            return;
+        }
         Matcher epoch = EPOCH.matcher(String.valueOf(answer.epoch()));
         // Only its own region completes a local grant, which has epoch 0.
         boolean isLocal = call.body().get("token").toString().startsWith("0.");
-        if (!epoch.matches() || isLocal || answer.json().get("recorded").text().equals("late")) {
+        if (!epoch.matches() || isLocal) {
             return;
         }
         // The key of an expired record may have been used again.
         Instant expiry = answer.json().get("expires_at_unix_ms").instant();
         Duration age = Collections.min(List.of(MAX_AGE, Duration.between(Instant.now(), expiry)));
-        add(new Kept(Json.write(call.body()), new Epoch(epoch.group(1), Long.parseLong(epoch.group(2))), age));
+        add(new Kept(call, new Epoch(epoch.group(1), Long.parseLong(epoch.group(2))), age));
     }
 
     /** Asks another region, or else this one. Each round has the next node: one that is cut off has old epochs. */
@@ -127,7 +138,7 @@ final class RecentCompletions {
     private boolean repeat(ClusterView.Node node, Kept kept) {
         try {
             if (!kept.until.hasPassed()) {
-                caller.sendOnce(node, "complete", kept.body, answer -> answer, sendTimeout);
+                caller.sendOnce(node, kept.name, kept.body, answer -> answer, sendTimeout);
             }
             kept.isSettled = true;
         } catch (StoreException e) {

@@ -1,156 +1,142 @@
 package holdfast.internal;
 
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
+import static java.nio.charset.StandardCharsets.UTF_8;
 
 import holdfast.Header;
 import java.util.ArrayList;
-import java.util.Arrays;
+import java.util.HexFormat;
 import java.util.List;
-import java.util.Locale;
 import java.util.Map;
-import java.util.Set;
+import java.util.SortedMap;
 import java.util.TreeMap;
-import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * Who has sent a request, without its credentials. sdk/conformance/vectors/callers.json has examples.
- *
- * @param digest of the key, the host name and the credentials, in hex
- * @param isShared whether other callers may use the key too
+ * Describes who has sent a request, without its credentials leaving the service. The store decides which of it
+ * identifies a caller. sdk/conformance/vectors/callers.json has examples.
  */
-public record Requester(String digest, boolean isShared) {
-    private static final int CREDENTIALS_BYTES = 12;
-    private static final int HOST_BYTES = 4;
-    /** Callers choose the names of headers, so only this many kinds are remembered. */
-    private static final int MAX_KNOWN_HEADERS = 1024;
+public final class Requester {
+    /** The beginning of the name of a cookie's field. */
+    public static final String COOKIE = "cookie:";
 
-    private static final int MAX_KNOWN_NAME_LENGTH = 256;
-    private static final Map<String, Kind> KNOWN_KINDS = new ConcurrentHashMap<>();
+    private static final int FIELD_DIGEST_BYTES = 8;
+    private static final int JOINT_DIGEST_BYTES = 12;
+    private static final int MAX_HOST_BYTES = 255;
+    private static final int MAX_NAME_BYTES = 128;
+    private static final int MAX_FIELDS = 256;
+    /** Beyond this number all cookies of a request are one field. */
+    private static final int MAX_NAMED_COOKIES = 128;
 
-    private static final Set<String> NEUTRAL_PREFIXES =
-            words("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-");
-    private static final Set<String> SECRET_WORDS = words("""
-            assertion cookie credential credentials hmac jwt login oidc pass passcode password payment pin secret
-            session sessionid sig signature""");
-    private static final Set<String> IDENTITY_WORDS = words("""
-            account cert clientcert consumer customer email groups identity mtls org organization principal
-            subject tenant uid user userid username""");
-    private static final Set<String> NEUTRAL_WORDS = words("""
-            accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront connection
-            content correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge
-            encoding envoy expect fastly fly forwarded geo grpc heroku host http2 if instana invocation ip keep kong
-            language locale max newrelic nonce origin original path port pragma prefer priority proto protocol proxy
-            purpose queue range referer region request requested requestid retries retry rndr save scheme sentry span
-            stainless sw8 te telemetry time timeout timestamp trace traceid traceparent tracestate trailer transfer
-            upgrade uri url varnish version via""");
-    /** Scripts and balancers change the cookies with these prefixes between a request and its retry. */
-    private static final Set<String> ANALYTICS_COOKIES = words("""
-            AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid= _clck= _clsk=
-            _dd_s= _fbc= _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses.
-            _ttp= _uetsid= _uetvid= ajs_ hubspotutk= ph_phc_""");
+    private final String key;
+    private final SortedMap<String, List<String>> fields;
+    private final boolean isShared;
+    private volatile Map<String, Object> members;
 
-    /** Whether a request header tells callers apart. */
-    public enum Kind {
-        /** It may differ between the attempts of one caller. */
-        NEUTRAL,
-        /** It names the caller, or is unknown and so may. */
-        IDENTITY,
-        /** Like {@code IDENTITY}, and its value is not sent to the store. */
-        SECRET
+    /**
+     * @param callerId null for an anonymous caller
+     * @param isShared whether other callers may use the key too
+     */
+    public Requester(String key, String host, List<Header> headers, String callerId, boolean isShared) {
+        this.key = key;
+        this.isShared = isShared;
+        fields = fields(headers);
+        List<List<String>> digests = new ArrayList<>(fields.size());
+        fields.forEach((name, values) -> digests.add(List.of(name, fieldDigest(name, joined(name, values)))));
+        members = Json.object("host", host.isEmpty() ? null : host, "fields", digests.isEmpty() ? null : digests);
+        if (callerId != null) {
+            members.put("caller", fieldDigest(":caller", new String(callerId.getBytes(UTF_8), ISO_8859_1)));
+        }
     }
 
-    /** Takes the results of {@link #hostName} and {@link #credentials}. */
-    public static Requester of(String key, String hostName, String credentials, boolean isShared) {
-        String ofCredentials = digest("holdfast caller v1\0" + key + credentials, CREDENTIALS_BYTES);
-        return new Requester(ofCredentials + digest(hostName, HOST_BYTES), isShared);
+    /** Returns the host name that a caller has used. {@code authority} is that of the request itself. */
+    public static String host(List<Header> headers, String authority) {
+        String host = authority.trim();
+        for (String forwarded :
+                String.join(",", Header.values(headers, "x-forwarded-host")).split(",")) {
+            if (!forwarded.isBlank()) {
+                host = forwarded.trim();
+                break;
+            }
+        }
+        return host.substring(0, Math.min(host.length(), MAX_HOST_BYTES));
+    }
+
+    /** Returns the values of the headers and cookies that may identify a caller, by the names of their fields. */
+    public static SortedMap<String, List<String>> fields(List<Header> headers) {
+        SortedMap<String, List<String>> fields = new TreeMap<>();
+        List<String> cookies = new ArrayList<>();
+        for (Header header : headers) {
+            HeaderName name = HeaderName.of(header.name());
+            if (name.plain().equals("cookie")) {
+                for (String cookie : header.value().split(";")) {
+                    cookies.add(cookie.trim());
+                }
+            } else if (!name.isOmitted() && !header.value().isEmpty()) {
+                add(fields, name.plain(), header.value());
+            }
+        }
+        cookies.removeIf(String::isEmpty);
+        cookies.sort(null);
+        for (String cookie : cookies) {
+            int nameEnd = cookies.size() > MAX_NAMED_COOKIES ? 0 : Math.max(cookie.indexOf('='), 0);
+            add(fields, COOKIE + cookie.substring(0, nameEnd), cookie);
+        }
+        return fields;
+    }
+
+    /** Whether the store accepts so many fields. */
+    public boolean isComparable() {
+        return fields.size() <= MAX_FIELDS;
+    }
+
+    boolean isShared() {
+        return isShared;
+    }
+
+    /** The member {@code sender} of a call. */
+    Map<String, Object> members() {
+        return members;
+    }
+
+    /** Adds the one digest of the named fields that a key has until version 17 of its cluster. */
+    void addJointDigest(List<String> names) {
+        SortedMap<String, List<String>> listed = new TreeMap<>();
+        fields.forEach((name, values) -> {
+            if (names.contains(name)) {
+                values.forEach(value -> add(listed, name.startsWith(COOKIE) ? "cookie" : name, value));
+            }
+        });
+        listed.computeIfPresent(
+                "cookie", (_, cookies) -> cookies.stream().sorted().toList());
+        var text = new StringBuilder("holdfast caller v1\0").append(key);
+        listed.forEach(
+                (name, values) -> text.append('\0').append(name).append(':').append(joined(name, values)));
+        Map<String, Object> extended = Json.object("joint_digest", digest(text.toString(), JOINT_DIGEST_BYTES));
+        members.forEach(extended::putIfAbsent);
+        members = extended;
+    }
+
+    private String fieldDigest(String name, String value) {
+        return digest("holdfast caller v2\0" + key + '\0' + name + '\0' + value, FIELD_DIGEST_BYTES);
     }
 
     private static String digest(String text, int length) {
-        return Bytes.hex(Arrays.copyOf(Bytes.sha256().digest(text.getBytes(ISO_8859_1)), length));
+        return HexFormat.of().formatHex(Bytes.sha256().digest(text.getBytes(ISO_8859_1)), 0, length);
     }
 
-    /** Is empty for an IP address and for localhost, which name an instance and not a service. */
-    public static String hostName(List<Header> headers, String authority) {
-        String forwarded = before(',', Header.first(headers, "x-forwarded-host").orElse(""))
-                .trim();
-        String host = before(':', forwarded.isEmpty() ? authority : forwarded).toLowerCase(Locale.ROOT);
-        String name = host.endsWith(".") ? host.substring(0, host.length() - 1) : host;
-        boolean isAddress = name.startsWith("[") || name.chars().allMatch(c -> c == '.' || (c >= '0' && c <= '9'));
-        return isAddress || name.equals("localhost") ? "" : name;
+    private static String joined(String name, List<String> values) {
+        return String.join(name.equals("cookie") || name.startsWith(COOKIE) ? "; " : ", ", values);
     }
 
-    /** Returns the headers that tell callers apart as one text, which is empty if there are none. */
-    public static String credentials(List<Header> headers) {
-        Map<String, List<String>> found = new TreeMap<>();
-        for (Header header : headers) {
-            if (kind(header.name()) == Kind.NEUTRAL) {
-                continue;
-            }
-            String name = header.name().replace('_', '-');
-            for (String value : name.equals("cookie") ? cookies(header.value()) : List.of(header.value())) {
-                if (!value.isEmpty()) {
-                    found.computeIfAbsent(name, absent -> new ArrayList<>()).add(value);
-                }
+    /** It makes the name one that the store accepts. */
+    private static void add(Map<String, List<String>> fields, String name, String value) {
+        char[] visible =
+                name.substring(0, Math.min(name.length(), MAX_NAME_BYTES)).toCharArray();
+        for (int i = 0; i < visible.length; i++) {
+            if (visible[i] <= ' ' || visible[i] > '~') {
+                visible[i] = '?';
             }
         }
-        var text = new StringBuilder();
-        found.forEach((name, values) -> {
-            boolean isCookie = name.equals("cookie");
-            if (isCookie) {
-                values.sort(null);
-            }
-            text.append('\0').append(name).append(':').append(String.join(isCookie ? "; " : ", ", values));
-        });
-        return text.toString();
-    }
-
-    /** The name is in lower case. */
-    public static Kind kind(String name) {
-        Kind kind = KNOWN_KINDS.get(name);
-        if (kind == null) {
-            kind = findKind(name.replace('_', '-'));
-            if (name.length() <= MAX_KNOWN_NAME_LENGTH && KNOWN_KINDS.size() < MAX_KNOWN_HEADERS) {
-                KNOWN_KINDS.put(name, kind);
-            }
-        }
-        return kind;
-    }
-
-    private static Kind findKind(String name) {
-        if (name.endsWith("user-agent") || hasPrefix(name.substring(name.startsWith("x-") ? 2 : 0), NEUTRAL_PREFIXES)) {
-            return Kind.NEUTRAL;
-        }
-        List<String> words = List.of(name.split("-"));
-        if (words.stream().anyMatch(Requester::namesSecret)) {
-            return Kind.SECRET;
-        }
-        return words.stream().anyMatch(IDENTITY_WORDS::contains)
-                        || words.stream().noneMatch(NEUTRAL_WORDS::contains)
-                ? Kind.IDENTITY
-                : Kind.NEUTRAL;
-    }
-
-    private static boolean namesSecret(String word) {
-        return word.startsWith("auth") || word.endsWith("token") || word.endsWith("key") || SECRET_WORDS.contains(word);
-    }
-
-    private static List<String> cookies(String line) {
-        return Arrays.stream(line.split(";"))
-                .map(String::trim)
-                .filter(cookie -> !hasPrefix(cookie, ANALYTICS_COOKIES))
-                .toList();
-    }
-
-    private static boolean hasPrefix(String text, Set<String> prefixes) {
-        return prefixes.stream().anyMatch(text::startsWith);
-    }
-
-    private static String before(char separator, String text) {
-        int end = text.indexOf(separator);
-        return end < 0 ? text : text.substring(0, end);
-    }
-
-    private static Set<String> words(String text) {
-        return Set.of(text.split("\\s+"));
+        fields.computeIfAbsent(new String(visible), _ -> new ArrayList<>(1)).add(value);
     }
 }

@@ -9,12 +9,14 @@ import holdfast.Reservation;
 import holdfast.StoreException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Function;
 
@@ -23,6 +25,8 @@ public final class Store {
     private static final Duration LAST_EXTENSION_LIMIT = Duration.ofSeconds(2);
     /** Each keeps a response in memory, and uses a worker for its retries. */
     private static final int MAX_PENDING_COMPLETIONS = 256;
+
+    private static final String OTHER_CALLER = "a request was refused, because its key belongs to another caller";
 
     private final Caller caller;
     private final String tenant;
@@ -55,26 +59,19 @@ public final class Store {
     }
 
     public Reserved reserve(Reservation reservation) {
-        return reserve(reservation, "", null);
+        return reserve(reservation, WorkKind.REQUEST);
     }
 
     public Reserved reserve(Reservation reservation, WorkKind kind) {
-        Call call = reserveCall(reservation, "");
-        kind.addTo(call);
-        return reserve(reservation, call, false, null);
+        return reserve(reservation, kind, "");
     }
 
-    /** {@code product} names the caller of the service, or is empty. The limit may be null. */
-    public Reserved reserve(Reservation reservation, String product, Deadline limit) {
-        return reserve(reservation, product, limit, false);
+    /** {@code product} names the caller of the service, or is empty. */
+    public Reserved reserve(Reservation reservation, WorkKind kind, String product) {
+        return reserve(reservation, reserveCall(reservation, kind, product), false, null);
     }
 
-    /** With {@code failsClosed} nothing is executed if the call fails, so a grant left behind can be released. */
-    public Reserved reserve(Reservation reservation, String product, Deadline limit, boolean failsClosed) {
-        return reserve(reservation, reserveCall(reservation, product).until(limit), failsClosed, null);
-    }
-
-    Call reserveCall(Reservation reservation, String product) {
+    Call reserveCall(Reservation reservation, WorkKind kind, String product) {
         String owner = Objects.requireNonNullElse(reservation.tenant(), tenant);
         Call call = Call.onKey("reserve", owner, reservation.key(), "nonce", nonce(), "wait_ms", reservation.waitFor());
         call.body().putAll(Json.object("endpoint", reservation.endpoint(), "lease_ms", reservation.lease()));
@@ -84,36 +81,69 @@ public final class Store {
         }
         Requester requester = reservation.requester();
         if (requester != null) {
-            call.body().putAll(Json.object("caller", requester.digest(), "shared", requester.isShared()));
+            call.body().putAll(Json.object("sender", requester.members(), "shared", requester.isShared()));
         }
         call.body().putAll(describe(reservation.fingerprint()));
+        kind.addTo(call);
         return call;
     }
 
-    /** {@code failing} is null unless the request fails open. */
+    /**
+     * @param failsClosed whether nothing is executed if the call fails, so that a grant left behind can be released
+     * @param failing null unless the request fails open
+     */
     Reserved reserve(Reservation reservation, Call call, boolean failsClosed, FailingCall failing) {
         checkPendingCompletions();
+        var hasLostSend = new AtomicBoolean();
+        Function<Caller.Answer, Reserved> read = answer -> {
+            hasLostSend.compareAndSet(false, answer.hasLostSend());
+            return read(reservation, call, answer, hasLostSend.get());
+        };
+        Reserved reserved = null;
         try {
-            return caller.call(call, failing, answer -> {
-                String name = answer.json().get("outcome").text();
-                if (name.equals("granted")) {
-                    caller.localEndpoints().recordGrant(call, answer.json());
-                    Grant grant = open(call, answer, reservation.retention(), reservation.workLimit());
-                    return new Reserved(grant, null, answer.epoch());
-                }
-                var reserved = new Reserved(null, Wire.outcome(answer.json()), answer.epoch());
-                // An outcome such as in_doubt says nothing about an earlier send that was lost.
-                if (failsClosed && answer.hasLostSend() && !name.equals("replay")) {
-                    withdrawals.add(call);
-                }
-                return reserved;
+            reserved = caller.call(call, failing, answer -> {
+                Reserved first = read.apply(answer);
+                return answersQuestion(reservation.requester(), call, answer.json()) ? null : first;
             });
+            if (reserved == null) {
+                reserved = caller.call(call, failing, read);
+            }
+            return reserved;
         } catch (StoreException e) {
-            if (!e.isDefinite() && failsClosed) {
+            hasLostSend.compareAndSet(false, !e.isDefinite());
+            throw e;
+        } finally {
+            // An outcome such as in_doubt says nothing about an earlier send that was lost.
+            boolean isOpen =
+                    reserved == null || (reserved.grant() == null && !(reserved.outcome() instanceof Outcome.Replay));
+            if (failsClosed && isOpen && hasLostSend.get()) {
                 withdrawals.add(call);
             }
-            throw e;
         }
+    }
+
+    /** Returns whether the store needs one digest of several fields. The call then has it, and is to be sent again. */
+    private static boolean answersQuestion(Requester requester, Call call, Json answer) {
+        List<String> names = answer.get("digest_fields").orNull(all -> all.list(Json::text));
+        if (requester == null || names == null || names.isEmpty()) {
+            return false;
+        }
+        requester.addJointDigest(names);
+        call.body().put("sender", requester.members());
+        return true;
+    }
+
+    private Reserved read(Reservation reservation, Call call, Caller.Answer answer, boolean hasLostSend) {
+        Json json = answer.json();
+        if (json.get("outcome").text().equals("granted")) {
+            caller.localEndpoints().recordGrant(call, json);
+            var grant = new Grant(this, call, answer, hasLostSend, reservation.retention(), reservation.workLimit());
+            return new Reserved(open(grant), null, answer.epoch());
+        }
+        if (json.get("advice").value() instanceof String advice && !advice.isEmpty()) {
+            Warnings.warn(OTHER_CALLER + ": endpoint=" + reservation.endpoint(), advice);
+        }
+        return new Reserved(null, Wire.outcome(json), answer.epoch());
     }
 
     void withdraw(Call reserve) {
@@ -127,7 +157,7 @@ public final class Store {
         return caller.call(call, answer -> switch (answer.json().get("outcome").text()) {
             case "claimed" -> {
                 String endpoint = answer.json().get("endpoint").text();
-                yield Optional.of(new Claimed(open(call, answer, null, workLimit), endpoint));
+                yield Optional.of(new Claimed(open(new Grant(this, call, answer, false, null, workLimit)), endpoint));
             }
             case "not_claimable" -> Optional.empty();
             default -> throw new NotExecutedException(Wire.outcome(answer.json()));
@@ -204,8 +234,7 @@ public final class Store {
         }
     }
 
-    private Grant open(Call call, Caller.Answer answer, Duration retention, Duration workLimit) {
-        var grant = new Grant(this, call, answer, retention, workLimit);
+    private Grant open(Grant grant) {
         open.add(grant);
         ThreadContext.OPEN_GRANTS.incrementAndGet();
         grant.ended.thenRun(() -> open.remove(grant)).thenRun(ThreadContext.OPEN_GRANTS::decrementAndGet);

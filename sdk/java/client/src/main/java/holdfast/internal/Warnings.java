@@ -20,6 +20,13 @@ public final class Warnings {
         }
     }
 
+    /** All details of a message share its turn. */
+    static void warn(String message, String details) {
+        if (takeTurn(message)) {
+            Tasks.LOG.log(Level.WARNING, message + ": " + details);
+        }
+    }
+
     /** For a mistake that only the stack locates. */
     public static void warnWithStack(String message) {
         if (takeTurn(message)) {

@@ -9,8 +9,11 @@ import holdfast.Header;
 import holdfast.KeyRecord;
 import holdfast.KeySummary;
 import holdfast.Outcome;
+import holdfast.Result.Status;
 import holdfast.StoreException;
+import holdfast.internal.Completion.Report;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -52,6 +55,31 @@ public final class Wire {
         return switch (answer.json().get("outcome").text()) {
             case "released", "extended", "checkpointed", "resolved" -> true;
             case "stale_token" -> false;
+            default -> throw new IllegalArgumentException("the outcome is unknown");
+        };
+    }
+
+    /** Returns null if another response was recorded first. */
+    static Instant expiryOfCompletion(Json json) {
+        return switch (json.get("recorded").text()) {
+            case "answer", "repeated" -> json.get("expires_at_unix_ms").instant();
+            case "late" -> null;
+            default -> throw new IllegalArgumentException("the outcome is unknown");
+        };
+    }
+
+    static Report reportOfEnd(Json json) {
+        return switch (json.get("outcome").text()) {
+            case "stored" ->
+                new Report(
+                        Status.EXECUTED,
+                        json.get("expires_at_unix_ms").instant(),
+                        json.get("unavailable").orNull(Json::text),
+                        Boolean.TRUE.equals(json.get("outcome_unknown").value()),
+                        null);
+            case "released" -> Report.of(Status.RELEASED);
+            case "held", "lapses", "stale_token" -> Report.of(Status.UNKNOWN);
+            case "late" -> Report.late(json.get("first").orNull(Wire::replay));
             default -> throw new IllegalArgumentException("the outcome is unknown");
         };
     }

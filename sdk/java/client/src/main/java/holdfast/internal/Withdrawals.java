@@ -36,12 +36,13 @@ final class Withdrawals {
         this.store = store;
     }
 
-    /** Whether a lost Reserve is withdrawn after this answer to the release of its grant. */
+    /** Whether a lost Reserve is withdrawn after this answer to a Release or an End of its grant. */
     static boolean followsRelease(Caller.Answer answer) {
-        // A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
+        // A resent call is stale if a lost Reserve was granted in between. Other states do not count: after a
         // completion the request has run, and a failover may bring its grant back.
-        Json state = answer.json().get("state");
-        return Wire.isCurrent(answer) || "held".equals(state.orNull(Json::text));
+        Json json = answer.json();
+        return "released".equals(json.get("outcome").value())
+                || "held".equals(json.get("state").value());
     }
 
     /** Takes a call that has ended, and whose request is not executed. */
@@ -56,7 +57,7 @@ final class Withdrawals {
         if (size + bytes <= MAX_BYTES) {
             count++;
             bytes += size;
-            var call = new Call(reserve.name(), "", body, reserve.tenant(), reserve.key(), null);
+            var call = new Call("withdraw", "", body, reserve.tenant(), reserve.key(), null);
             queue.add(new Failed(call, size, Deadline.in(MAX_AGE), CHECKS));
         }
     }
@@ -75,7 +76,7 @@ final class Withdrawals {
         Failed failed = queue.remove();
         int checksLeft = failed.checksLeft();
         try {
-            checksLeft = check(failed.reserve()).equals("completed") ? 0 : checksLeft - 1;
+            checksLeft = store.caller().call(failed.reserve(), Withdrawals::isCompleted) ? 0 : checksLeft - 1;
         } catch (StoreException e) {
             if (e.retryAfter().isPresent() || e.isAccessDenied()) {
                 return false;
@@ -96,26 +97,7 @@ final class Withdrawals {
         bytes -= failed.size();
     }
 
-    /** Returns the state in which it has found the key. */
-    private String check(Call reserve) {
-        // Without the lookup, the resend would make a grant where there is none.
-        String state = store.lookup(
-                        reserve.tenant(),
-                        reserve.key(),
-                        null,
-                        found -> found.get("state").text())
-                .orElse("absent");
-        String token = state.equals("held") ? store.caller().call(reserve, Withdrawals::grantedToken) : null;
-        if (token != null) {
-            store.caller()
-                    .call(Call.onKey("release", reserve.tenant(), reserve.key(), "token", token), Wire::isCurrent);
-        }
-        return state;
-    }
-
-    /** Returns null for any other outcome. */
-    private static String grantedToken(Caller.Answer answer) {
-        Json json = answer.json();
-        return json.get("outcome").text().equals("granted") ? json.get("token").text() : null;
+    private static boolean isCompleted(Caller.Answer answer) {
+        return Boolean.TRUE.equals(answer.json().get("completed").value());
     }
 }

@@ -6,6 +6,7 @@ import holdfast.Envelope;
 import holdfast.HoldfastClient;
 import holdfast.KeyRecord;
 import holdfast.KeySummary;
+import holdfast.Result;
 import holdfast.StoreException;
 import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
@@ -147,7 +148,7 @@ public final class ReceiptWorker {
         Envelope receipt = new ReceiptRow(transactions, facts).fence();
         if (receipt != null) {
             Completion.Report report = claim.complete(receipt, Deadline.in(WORK_LIMIT));
-            return report.expiresAt() != null || report.first() != null ? Recovery.COMPLETED : Recovery.FAILED;
+            return report.status() == Result.Status.UNRECORDED ? Recovery.FAILED : Recovery.COMPLETED;
         }
         boolean isReleased = client.store().resolveNotExecuted(claim, name, "fenced, and there is no receipt");
         return isReleased ? Recovery.RELEASED : Recovery.SKIPPED;

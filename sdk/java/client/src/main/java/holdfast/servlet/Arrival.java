@@ -49,9 +49,7 @@ final class Arrival {
     private final KeySource source;
     private final Rules rules;
     private Verdict verdict;
-    /** Null until the store has answered for the key. */
-    private Cookies cookies;
-
+    private Identity identity = Identity.ANONYMOUS;
     private String epoch;
     private boolean isPartial;
 
@@ -81,17 +79,14 @@ final class Arrival {
     private Rules fetchRules() {
         Contracts contracts = shared.contracts();
         Contracts.Fetched named = contracts.ofName(tenant, endpoint);
-        Rules ofName = Rules.of(options, named.contract(), source);
-        String pathName = Head.endpointName(head.method(), request.getRequestURI());
+        Rules fetched = Rules.of(options, named.contract(), source);
+        // The store sees only the name of a webhook's endpoint, and so not the policy of its path.
+        String pathName = fetched.isWebhook() ? Head.endpointName(head.method(), request.getRequestURI()) : endpoint;
         String policy = pathName.equals(endpoint) ? null : contracts.holdingPolicy(tenant, pathName, named);
-        if (policy == null) {
-            return ofName;
-        }
-        if (ofName.isWebhook()) {
+        if (policy != null) {
             shared.checks().reportHiddenPath(endpoint, policy);
-            return ofName;
         }
-        return Rules.of(options, named.contract().withHold(), source);
+        return fetched;
     }
 
     /** Returns true if the application is to run. Otherwise the request has been answered. */
@@ -108,7 +103,7 @@ final class Arrival {
             if (!verdict.isObserved()) {
                 return joinsOuterFilter(reservation) || protect(reservation, key);
             }
-            var shadow = new Shadow(shared, rules, verdict, body.progress(), head);
+            var shadow = new Shadow(shared, rules, verdict, body.progress());
             exchange.observeWith(shadow);
             shadow.begin(reservation, head.client(rules.contract()));
             return true;
@@ -202,6 +197,10 @@ final class Arrival {
 
     private Reservation reservation(SentKey sent, String scope) throws Refusal {
         String key = scope == null ? sent.key() : Keys.scoped(scope, sent.key());
+        // Nothing from the stage observe may be replayed once the endpoint is protected.
+        if (verdict.isObserved()) {
+            key = "observed." + Bytes.sha256Hex(key);
+        }
         return new Reservation(
                 key,
                 fingerprint(),
@@ -216,17 +215,25 @@ final class Arrival {
     }
 
     /** Returns null if the key belongs to nobody. */
-    private Requester requester(String key, boolean hasScope) {
+    private Requester requester(String key, boolean hasScope) throws Refusal {
         if (rules.isUnverified()) {
             return null;
         }
         // A container or a filter in front may have moved Host, X-Forwarded-Host or the authority of HTTP/2 there.
-        String host = Requester.hostName(head.headers(), request.getServerName());
+        String host = Requester.host(head.headers(), request.getServerName());
         // The headers of a delivery differ between its tries. The host name tells receivers with one endpoint name
         // apart.
-        return rules.isWebhook()
-                ? Requester.of(key, host, "", options.sharesKeys)
-                : Requester.of(key, host, Requester.credentials(head.headers()), options.sharesKeys || hasScope);
+        if (rules.isWebhook()) {
+            return new Requester(key, host, List.of(), null, options.sharesKeys);
+        }
+        identity = Identity.of(options, request);
+        // The default scope is the name of the principal, which may stand for several callers.
+        boolean isShared = options.sharesKeys || (hasScope && (options.hasOwnScope || !identity.exceedsName()));
+        var requester = new Requester(key, host, head.headers(), identity.id(), isShared);
+        if (!requester.isComparable()) {
+            throw Refusal.notComparable();
+        }
+        return requester;
     }
 
     private Fingerprint fingerprint() throws Refusal {
@@ -264,29 +271,24 @@ final class Arrival {
                 verdict.source().product(),
                 head.correlationId(),
                 rules.failsOpen());
-        var redirects = new Redirects(shared.store(), reservation, head, rules);
         Store.Reserved reserved;
         try {
             reserved = first.reserve(Refusal::isOutage);
         } catch (StoreException e) {
-            return withoutOutcome(e, first.isGateOpen(), redirects, new Marks(rules, key.line(), null));
+            return withoutOutcome(e, first.isGateOpen(), new Marks(rules, key.line(), null));
         }
         epoch = reserved.epoch();
-        cookies = new Cookies(shared.store(), reservation, head, endpoint, rules, shared.checks());
+        var cookies = new Cookies(reservation, head, identity.id(), rules, shared.checks());
         var marks = new Marks(rules, key.line(), epoch);
         if (reserved.outcome() instanceof Outcome.Replay stored) {
-            replay(stored, marks);
-        } else if (reserved.outcome() instanceof Outcome.Mismatch) {
-            boolean isMessage = GrpcWeb.isRequest(head.headers());
-            replay(redirects.recall(isMessage ? Refusal.messageReused() : Refusal.of(reserved.outcome())), marks);
-        } else if (reserved.outcome() instanceof Outcome.OtherCaller) {
-            replay(redirects.recall(Refusal.of(reserved.outcome())), marks);
+            replay(stored, cookies, marks);
+        } else if (reserved.outcome() instanceof Outcome.Mismatch && GrpcWeb.isCall(head.headers())) {
+            throw Refusal.messageReused();
         } else if (reserved.grant() == null) {
             refuse(reserved.outcome(), delivery(first), marks);
         } else if (reserved.grant().start()) {
             var execution = new Execution(reserved.grant(), head.headers());
-            var attempt = new Attempt(execution, marks, verdict, redirects, delivery(first), isPartial);
-            attempt.follow(body);
+            var attempt = new Attempt(execution, reservation, body, marks, verdict, delivery(first));
             Tasks tasks = shared.store().caller().tasks();
             var memory = new MemoryShare(shared.responseBytes());
             exchange.recordWith(attempt, new Recorder(attempt, rules, cookies, tasks, memory, response));
@@ -315,12 +317,10 @@ final class Arrival {
         Responses.send(response, Envelope.of(200), () -> marks.set(response, "kept", null, null));
     }
 
-    private boolean withoutOutcome(StoreException error, boolean mayRun, Redirects redirects, Marks marks)
-            throws Refusal, IOException {
+    private boolean withoutOutcome(StoreException error, boolean mayRun, Marks marks) throws Refusal {
         Refusal refusal = Refusal.of(error);
         if (refusal.problem == Problem.REQUEST_NOT_COMPARABLE) {
-            replay(redirects.recall(refusal), marks);
-            return false;
+            throw refusal;
         }
         Warnings.warnOfFailure("a key was not reserved", error);
         if (!mayRun) {
@@ -331,7 +331,7 @@ final class Arrival {
         return true;
     }
 
-    private void replay(Outcome.Replay stored, Marks marks) throws Refusal, IOException {
+    private void replay(Outcome.Replay stored, Cookies cookies, Marks marks) throws Refusal, IOException {
         String first = stored.envelope().header(Envelopes.REQUEST_SHA256).orElse(null);
         if (isPartial && first != null && !first.equals(body.drain(Deadline.in(options.workLimit)))) {
             throw Refusal.of(new Outcome.Mismatch());
@@ -349,9 +349,7 @@ final class Arrival {
         }
         try {
             verdict.replayed(stored);
-            if (cookies != null) {
-                cookies.replay(stored.envelope(), response);
-            }
+            cookies.replay(stored.envelope(), response);
             Responses.send(response, envelope, () -> marks.setReplayed(response, stored));
         } finally {
             memory.free();

@@ -4,52 +4,52 @@ import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.Header;
-import holdfast.Outcome;
+import holdfast.Reservation;
+import holdfast.Result.Status;
 import holdfast.internal.Bytes;
 import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
+import holdfast.internal.Ending;
+import holdfast.internal.Ending.Interruption;
 import holdfast.internal.Envelopes;
-import holdfast.internal.Grant;
 import jakarta.servlet.ServletException;
-import jakarta.servlet.http.HttpServletResponse;
 import java.time.Duration;
 import java.util.List;
-import java.util.function.Supplier;
+import java.util.concurrent.CompletableFuture;
 
-/** A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse. */
+/** A started execution of a request. It collects the facts of its ending, and reports them to the store. */
 final class Attempt {
     private final Execution execution;
+    private final Reservation reservation;
+    private final BufferedBody body;
     private final Marks marks;
     private final Rules rules;
     private final Verdict verdict;
-    private final Redirects redirects;
     /** Null unless the store can keep the request, as the delivery of a webhook. */
     private final Delivery delivery;
 
-    private final boolean isPartial;
     private final Deadline workEnd;
+    private final CompletableFuture<Void> stopped = new CompletableFuture<>();
     /** Why the request has ended while its work may go on, or null. */
-    private volatile String outlivedBy;
+    private volatile Interruption outlivedBy;
 
     private volatile Throwable thrown;
     private volatile boolean hasFailed;
     private volatile boolean hasEndedByException;
-    private volatile BodyProgress progress = new BodyProgress();
-    private volatile Supplier<String> requestSha256 = () -> null;
 
     Attempt(
             Execution execution,
+            Reservation reservation,
+            BufferedBody body,
             Marks marks,
             Verdict verdict,
-            Redirects redirects,
-            Delivery delivery,
-            boolean isPartial) {
+            Delivery delivery) {
         this.execution = execution;
+        this.reservation = reservation;
+        this.body = body;
         this.marks = marks;
         this.verdict = verdict;
-        this.redirects = redirects;
         this.delivery = delivery;
-        this.isPartial = isPartial;
         rules = marks.rules();
         workEnd = Deadline.in(rules.options().workLimit);
     }
@@ -66,14 +66,8 @@ final class Attempt {
         return workEnd.remaining();
     }
 
-    /** A response to a body that has broken off must not be stored. */
-    void follow(BufferedBody body) {
-        progress = body.progress();
-        requestSha256 = body::wholeSha256;
-    }
-
     /** The request has timed out or broken while its work may go on, so no later response says what was executed. */
-    void markOutlived(String cause) {
+    void markOutlived(Interruption cause) {
         if (outlivedBy == null) {
             outlivedBy = cause;
         }
@@ -94,145 +88,117 @@ final class Attempt {
         hasFailed = true;
     }
 
-    Ending ending(Answer answer) {
-        if (outlivedBy != null) {
-            return Ending.LAPSES;
-        }
+    /** The application has ended, after a response that was reported by {@link #endEarly}. */
+    void markStopped() {
+        stopped.complete(null);
+    }
+
+    /** Whether the handler has stated that its response is not to be stored, or has outlived its request. */
+    boolean isGivenUp() {
+        return outlivedBy != null || execution.disposition().orElse(Disposition.STORED) != Disposition.STORED;
+    }
+
+    /** {@code stored} is what a retry would get. {@code headers} are all that the caller gets. */
+    Ending describe(Envelope stored, List<Header> headers) {
         if (hasFailed) {
-            return endingOfException();
+            return describeException(500);
         }
-        return execution.disposition().map(Ending::of).orElseGet(() -> endingOfResponse(answer));
+        Ending ending = rules.describe(stored, headers, reservation, true);
+        // A request that was compared only in part must not get the response of another with the same beginning.
+        if (Rules.isPartial(reservation)) {
+            ending.unavailable = Envelopes.SIZE_EXCEEDED;
+            ending.bodySha256 = Bytes.hex(Bytes.sha256().digest(stored.body()));
+        }
+        return ending;
     }
 
-    Ending endingOfException() {
-        if (isReleasedByHandler()) {
-            return Ending.RELEASED;
-        }
-        boolean mayStore =
-                execution.disposition().map(Disposition.STORED::equals).orElseGet(rules::storesException);
-        boolean isStored = mayStore && outlivedBy == null && !progress.spoils(500);
-        return isStored && !execution.state().hasReceipt() ? Ending.STORED_FAILURE : Ending.LAPSES;
+    /** For a response whose body is not stored. */
+    Ending describeHead(Envelope head, List<Header> headers, String why) {
+        Ending ending = rules.describe(head, headers, reservation, true);
+        ending.unavailable = why;
+        return ending;
     }
 
-    /** A request that was compared only in part must not get the response of another with the same beginning. */
-    Envelope storedForm(int status, List<Header> headers, byte[] body) {
-        if (isPartial) {
-            return Envelopes.statusOnly(
-                    status, Envelopes.SIZE_EXCEEDED, Bytes.hex(Bytes.sha256().digest(body)));
-        }
-        boolean isGrpcWeb =
-                GrpcWeb.isResponse(status, Header.first(headers, "content-type").orElse(null));
-        List<Header> stored = headers.stream()
-                .filter(header -> rules.stores(header) || (isGrpcWeb && GrpcWeb.STORED_HEADERS.contains(header.name())))
-                .toList();
-        return new Envelope(status, stored, body);
+    Completion.Report end(Ending ending) {
+        return reported(execution.grant().end(withFacts(ending), limit()), "unknown");
     }
 
-    /** The report has another execution's response only if that can be replayed. */
-    Completion.Report record(Ending ending, Envelope response, Cookies cookies) {
-        Deadline limit = Deadline.in(rules.options().recordLimit);
-        Envelope stored = withRequestDigest(response);
-        Completion.Report report = execution
-                .grant()
-                .complete(ending == Ending.STORED_FAILURE ? Envelopes.with(stored, Envelopes.FAILURE) : stored, limit);
-        Outcome.Replay first = report.first() == null ? null : cookies.reveal(report.first(), limit);
-        if (first != null && Envelopes.replayable(first.envelope()).isPresent()) {
-            verdict.replayed(first);
-            return new Completion.Report(report.expiresAt(), report.unavailable(), first);
-        }
-        verdict.report(report.expiresAt() == null ? "unrecorded" : "executed");
-        return new Completion.Report(report.expiresAt(), report.unavailable(), null);
+    /** Reports a response whose application is still running. */
+    Completion.Report endEarly(Ending ending) {
+        CompletableFuture<Ending> last = stopped.thenApply(_ -> withFacts(ending));
+        return reported(execution.grant().endEarly(withFacts(ending), last, limit()), "unknown");
     }
 
-    /** Ends the execution with a response that is final only for its caller. Returns the verdict. */
-    String refuse(Envelope response) {
-        Deadline limit = Deadline.in(rules.options().recordLimit);
-        boolean isReleased = execution
-                .grant()
-                .release(withRequestDigest(response), redirects.reservation().requester(), limit);
-        String status = isReleased ? "released" : "unknown";
-        verdict.report(status);
-        return status;
+    /** An exception has left the application, and its caller gets this status. */
+    Completion.Report endWithException(int status) {
+        return reported(execution.grant().end(withFacts(describeException(status)), limit()), "died");
     }
 
-    /** Ends the execution without a record, and marks the response unless that is null. */
-    void giveUp(Ending ending, int status, List<Header> headers, HttpServletResponse response) {
-        Deadline limit = Deadline.in(rules.options().recordLimit);
-        // A response that would be stored is given up only if it has broken off.
-        boolean isReleased = end(ending, cause(status, ending.keepsResponse()), limit);
-        keepDelivery();
-        verdict.report(isReleased ? "released" : "unknown");
-        if (response == null) {
-            return;
-        }
-        if (isReleased && Rules.isRedirect(status)) {
-            redirects.remember(status, headers, limit);
-        }
-        marks.set(response, isReleased ? "released" : "unknown", null, null);
-    }
-
-    /** The application has failed without a response. The policy decides, unless it has stated that it did nothing. */
+    /** The application has failed without a response. */
     void die(boolean isBrokenOff) {
-        if (hasEndedByException && isReleasedByHandler()) {
-            giveUp(Ending.RELEASED, 500, List.of(), null);
-            return;
+        Ending ending = withFacts(isBrokenOff || thrown == null ? Ending.brokenOff() : new Ending());
+        ending.mayContinue = true;
+        // Asynchronous work may have an effect after it has set the disposition.
+        if (!hasEndedByException) {
+            ending.disposition = null;
         }
-        execution.grant().lapse(cause(500, isBrokenOff || thrown == null), Deadline.in(rules.options().recordLimit));
-        keepDelivery();
-        verdict.report("died");
+        reported(execution.grant().end(ending, limit()), "died");
     }
 
-    /** Work that has outlived its request may have an effect after it has set the disposition. */
-    private boolean isReleasedByHandler() {
-        return outlivedBy == null && execution.disposition().orElse(null) == Disposition.RELEASED;
+    private Ending describeException(int status) {
+        Envelope response = Refusal.handlerFailed().response(rules.options(), null, status);
+        return rules.describe(response, List.of(), reservation, true);
     }
 
-    private void keepDelivery() {
-        if (delivery != null) {
+    /** Adds what the attempt knows besides its response. */
+    private Ending withFacts(Ending ending) {
+        if (outlivedBy != null) {
+            ending.interruption = outlivedBy;
+        } else if (ending.interruption == null && body.progress().isBroken()) {
+            ending.interruption = Interruption.UPLOAD;
+        }
+        if (hasFailed || (thrown != null && standsForException(ending))) {
+            ending.exception = thrown == null ? "Exception" : Ending.typeOf(thrown);
+        }
+        ending.mayContinue = outlivedBy != null || hasFailed || (hasEndedByException && ending.exception != null);
+        // Work that has outlived its request may have an effect after it has set the disposition.
+        ending.disposition = outlivedBy == null ? execution.disposition().orElse(null) : null;
+        ending.receivedStatuses = execution.state().receivedStatuses();
+        ending.isRecoverable = execution.state().hasReceipt();
+        String sha256 = body.wholeSha256();
+        if (sha256 != null
+                && ending.response != null
+                && ending.response.header(Envelopes.REQUEST_SHA256).isEmpty()) {
+            ending.response = Envelopes.with(ending.response, new Header(Envelopes.REQUEST_SHA256, sha256));
+        }
+        return ending;
+    }
+
+    /** A framework may turn an exception into a response of its own, such as a 404 or a 503 that invites the retry. */
+    private static boolean standsForException(Ending ending) {
+        return ending.response == null
+                || (ending.response.status() >= 500
+                        && ending.response.header("retry-after").isEmpty()
+                        && Header.first(ending.otherHeaders, "retry-after").isEmpty());
+    }
+
+    /** {@code ifUnknown} is the verdict for a key that is left to its lease. */
+    private Completion.Report reported(Completion.Report report, String ifUnknown) {
+        if (delivery != null && report.status() == Status.UNRECORDED) {
+            // The caller has waited for the store long enough.
+            verdict.caller().tasks().run(delivery::keep);
+        } else if (delivery != null && (report.status() == Status.RELEASED || report.status() == Status.UNKNOWN)) {
             delivery.keep();
         }
+        if (report.first() != null) {
+            verdict.replayed(report.first());
+        } else {
+            verdict.report(report.status() == Status.UNKNOWN ? ifUnknown : report.verdict());
+        }
+        return report;
     }
 
-    /** Why the attempt has no outcome. Null if the application only leaves its completion to another process. */
-    private String cause(int status, boolean isBrokenOff) {
-        if (outlivedBy != null) {
-            return outlivedBy;
-        }
-        if (isBrokenOff || progress.spoils(status)) {
-            return "disconnect";
-        }
-        if (thrown != null && status >= 500) {
-            return Grant.causeOf(thrown);
-        }
-        return status < 400 && execution.disposition().isPresent() ? null : "status " + status;
-    }
-
-    /** Returns whether a retry can run at once. */
-    private boolean end(Ending ending, String cause, Deadline limit) {
-        Grant grant = execution.grant();
-        boolean regrants = rules.regrants() && !grant.facts().holds();
-        return switch (ending) {
-            case RELEASED -> grant.release(limit);
-            case FAILED -> grant.lapseNow(regrants, cause, limit) && regrants;
-            // A response that has broken off is not stored.
-            case LAPSES, STORED, STORED_FAILURE, REFUSED -> {
-                grant.lapse(cause, limit);
-                yield false;
-            }
-        };
-    }
-
-    private Ending endingOfResponse(Answer answer) {
-        if (progress.spoils(answer.status())) {
-            return rules.endingOfUnknownEffect();
-        }
-        boolean isPassedOn = execution.state().hasReceived(answer.status());
-        Ending ending = rules.ending(isPassedOn ? answer.passedOn() : answer, redirects.head()::hasCredentials);
-        return ending == Ending.STORED_FAILURE && execution.state().hasReceipt() ? Ending.LAPSES : ending;
-    }
-
-    private Envelope withRequestDigest(Envelope stored) {
-        String sha256 = requestSha256.get();
-        return sha256 == null ? stored : Envelopes.with(stored, new Header(Envelopes.REQUEST_SHA256, sha256));
+    private Deadline limit() {
+        return Deadline.in(rules.options().recordLimit);
     }
 }

@@ -10,65 +10,41 @@ import java.util.function.Function;
 /**
  * What the policy of an endpoint requires of the filter.
  *
- * @param statuses null for those of the profile
  * @param fingerprintHeaders null while the policy is unknown
  * @param clientHeader the request header that names the client; empty for {@code User-Agent}
  */
 record Contract(
         Stage stage,
         boolean failsOpen,
-        OnLapse onLapse,
         Duration retention,
-        List<Integer> statuses,
         List<String> headers,
         int maxBodyBytes,
         List<String> fingerprintHeaders,
         String clientHeader) {
     /** Applies until the store has answered. */
-    static final Contract UNKNOWN = new Contract(
-            Stage.OPTIONAL, false, OnLapse.DEFAULT, Duration.ofDays(3), null, List.of("*"), 256 << 10, null, "");
+    static final Contract UNKNOWN =
+            new Contract(Stage.OPTIONAL, false, Duration.ofDays(3), List.of("*"), 256 << 10, null, "");
 
     /** Endings of headers that hand out a credential. Whoever may look up keys could act as the caller with one. */
     private static final List<String> CREDENTIALS = List.of("""
             access-token api-key api-token auth-token authorization csrf-token id-token jwt private-token
-            refresh-token secret security-token session-id session-token set-cookie subject-token vault-token x-token
-            xsrf-token""".split("\\s"));
+            refresh-token secret security-token session-id session-token set-cookie set-cookie2 subject-token
+            vault-token x-token xsrf-token""".split("\\s"));
 
-    /** What follows an attempt without an outcome. */
-    enum OnLapse {
-        REGRANT,
-        /** The key is held, because nothing else was chosen. Failures are stored, and {@code repeatable} applies. */
-        DEFAULT,
-        HOLD
-    }
-
-    Contract withHold() {
-        return new Contract(
-                stage,
-                failsOpen,
-                OnLapse.HOLD,
-                retention,
-                statuses,
-                headers,
-                maxBodyBytes,
-                fingerprintHeaders,
-                clientHeader);
+    static boolean isCredential(String name) {
+        return CREDENTIALS.stream().anyMatch(name::endsWith);
     }
 
     boolean storesHeader(String name) {
-        return headers.contains(name)
-                || (headers.contains("*") && CREDENTIALS.stream().noneMatch(name::endsWith));
+        return headers.contains(name) || (headers.contains("*") && !isCredential(name));
     }
 
     static Contract of(Json json) {
         Function<Json, String> name = header -> header.text().toLowerCase(Locale.ROOT);
-        OnLapse holding = Boolean.TRUE.equals(json.get("hold_by_default").value()) ? OnLapse.DEFAULT : OnLapse.HOLD;
         return new Contract(
                 json.get("stage").constant(Stage.class),
                 json.get("fail").text().equals("open"),
-                json.get("on_lapse").text().equals("regrant") ? OnLapse.REGRANT : holding,
                 json.get("retention_ms").duration(),
-                json.get("statuses").orNull(statuses -> statuses.list(Json::integer)),
                 json.get("headers").list(name),
                 json.get("max_body_bytes").integer(),
                 json.get("fingerprint_headers").list(name),

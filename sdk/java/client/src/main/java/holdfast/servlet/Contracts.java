@@ -30,20 +30,19 @@ final class Contracts {
     /** Paths may contain ids, and must not evict the contracts of names. */
     private final RecentMap<List<String>, Entry> paths = new RecentMap<>(MAX_ENTRIES);
 
-    /** The contract of an endpoint, with what decides whether it applies to a request. */
-    record Fetched(Contract contract, String policy, List<String> pathPrefixes) {
+    /** The contract of an endpoint. {@code holdingPolicy} names its policy if that has chosen to hold keys. */
+    record Fetched(Contract contract, String holdingPolicy, List<String> pathPrefixes) {
         static final Fetched UNKNOWN = new Fetched(Contract.UNKNOWN, null, List.of());
 
         static Fetched of(Json json) {
-            String policy = json.get("policy").orNull(Json::text);
-            List<String> prefixes = json.get("path_prefixes").orNull(all -> all.list(Json::text));
-            return new Fetched(Contract.of(json), policy, prefixes == null ? List.of() : prefixes);
-        }
-
-        boolean holds() {
-            return contract.onLapse() == Contract.OnLapse.HOLD
+            Contract contract = Contract.of(json);
+            boolean holds = json.get("on_lapse").text().equals("hold")
+                    && !Boolean.TRUE.equals(json.get("hold_by_default").value())
                     && contract.stage() != Stage.OFF
                     && contract.stage() != Stage.OBSERVE;
+            String policy = holds ? json.get("policy").orNull(Json::text) : null;
+            List<String> prefixes = json.get("path_prefixes").orNull(all -> all.list(Json::text));
+            return new Fetched(contract, policy, prefixes == null ? List.of() : prefixes);
         }
     }
 
@@ -66,8 +65,7 @@ final class Contracts {
         if (named.pathPrefixes().stream().noneMatch(pathName::startsWith)) {
             return null;
         }
-        Fetched found = get(paths, tenant, pathName);
-        return found.holds() ? found.policy() : null;
+        return get(paths, tenant, pathName).holdingPolicy();
     }
 
     private Fetched get(RecentMap<List<String>, Entry> cache, String tenant, String endpoint) {

@@ -7,6 +7,7 @@ import holdfast.StoreException;
 import holdfast.internal.Deadline;
 import holdfast.internal.Envelopes;
 import holdfast.internal.FirstReserve;
+import holdfast.internal.HeaderName;
 import holdfast.internal.Requester;
 import holdfast.internal.Warnings;
 import java.time.Duration;
@@ -54,8 +55,8 @@ record Delivery(FirstReserve reserve, Head head, String hostName, KeySource sour
             kept.add(new Header("host", hostName));
         }
         // The key belongs to a host name. A filter in front may have taken that from a header which it then hides.
-        String sent = Requester.hostName(kept, Header.first(kept, "host").orElseThrow());
-        if (!sent.equals(Requester.hostName(kept, hostName))) {
+        String authority = Header.first(kept, "host").orElseThrow().replaceFirst(":\\d*$", "");
+        if (!Requester.host(kept, authority).equalsIgnoreCase(Requester.host(kept, hostName))) {
             kept.add(new Header("x-forwarded-host", hostName));
         }
         return kept;
@@ -67,7 +68,6 @@ record Delivery(FirstReserve reserve, Head head, String hostName, KeySource sour
             return true;
         }
         return !Envelopes.isNeverStored(name)
-                && (Requester.kind(name) != Requester.Kind.SECRET
-                        || SIGNATURE.matcher(name).find());
+                && (!HeaderName.of(name).isSecret() || SIGNATURE.matcher(name).find());
     }
 }

@@ -1,6 +1,7 @@
 package holdfast.servlet;
 
 import holdfast.Execution;
+import holdfast.internal.Ending.Interruption;
 import holdfast.internal.Tasks;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.AsyncEvent;
@@ -12,6 +13,7 @@ import jakarta.servlet.ServletResponse;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.atomic.AtomicInteger;
 
@@ -71,15 +73,16 @@ final class Exchange implements AsyncListener {
         try (var binding = IdempotencyFilter.bind(request)) {
             chain.doFilter(request, passed);
         } catch (Throwable e) {
+            boolean mayContinue = asyncStarts.get() != startsBefore || request.isAsyncStarted();
+            Integer status = mayContinue ? null : Thrown.status(e, request);
             if (recorder != null) {
                 attempt.noteThrown(e);
-                boolean mayContinue = asyncStarts.get() != startsBefore || request.isAsyncStarted();
                 if (!mayContinue) {
                     attempt.markEndedByException();
                 }
-                recorder.fail(mayContinue ? null : Thrown.status(e, request));
+                recorder.fail(status);
             }
-            end(null);
+            end(status == null ? null : new Shadow.Seen(status, List.of(), e));
             boolean isOfForm =
                     e instanceof Forms.InvalidFormException || e.getCause() instanceof Forms.InvalidFormException;
             if (!isOfForm || response.isCommitted()) {
@@ -131,14 +134,14 @@ final class Exchange implements AsyncListener {
     @Override
     public void onTimeout(AsyncEvent event) {
         if (attempt != null) {
-            attempt.markOutlived("timeout");
+            attempt.markOutlived(Interruption.TIMEOUT);
         }
     }
 
     @Override
     public void onError(AsyncEvent event) {
         if (attempt != null) {
-            attempt.markOutlived("disconnect");
+            attempt.markOutlived(Interruption.DISCONNECT);
         }
     }
 
@@ -156,16 +159,16 @@ final class Exchange implements AsyncListener {
     }
 
     private void finish() throws IOException {
-        end(shadow == null ? null : Answer.of(response.getStatus(), response.containsHeader("retry-after")));
+        end(shadow == null ? null : new Shadow.Seen(response.getStatus(), Responses.headers(response), null));
         if (recorder != null) {
             recorder.finish();
         }
     }
 
-    private void end(Answer answer) {
+    private void end(Shadow.Seen seen) {
         requestMemory.free();
         if (shadow != null) {
-            shadow.finish(answer);
+            shadow.finish(seen);
         }
     }
 }

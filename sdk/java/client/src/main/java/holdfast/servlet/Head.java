@@ -3,7 +3,7 @@ package holdfast.servlet;
 import holdfast.Header;
 import holdfast.internal.Bytes;
 import holdfast.internal.Envelopes;
-import holdfast.internal.Requester;
+import holdfast.internal.HeaderName;
 import jakarta.servlet.http.HttpServletRequest;
 import java.util.ArrayList;
 import java.util.Collections;
@@ -45,10 +45,6 @@ record Head(String method, String target, List<Header> headers) {
 
     static boolean describesBody(Header header) {
         return header.name().equals("content-type") || header.name().equals("content-encoding");
-    }
-
-    boolean hasCredentials() {
-        return !Requester.credentials(headers).isEmpty();
     }
 
     List<String> values(String name) {
@@ -94,9 +90,7 @@ record Head(String method, String target, List<Header> headers) {
     List<Header> described(List<String> selected) throws Refusal {
         List<Header> lines = new ArrayList<>(headers);
         lines.removeIf(line -> Envelopes.isNeverStored(line.name())
-                || (selected != null
-                        && Requester.kind(line.name()) == Requester.Kind.SECRET
-                        && !selected.contains(line.name())));
+                || (selected != null && HeaderName.of(line.name()).isSecret() && !selected.contains(line.name())));
         if (selected != null && !fitsNode(lines)) {
             lines.removeIf(line -> !selected.contains(line.name()) && !describesBody(line));
         }
@@ -109,6 +103,18 @@ record Head(String method, String target, List<Header> headers) {
     private String firstWord(String header) {
         Matcher line = PRODUCT.matcher(Header.first(headers, header).orElse(""));
         return line.matches() ? line.group(1) : "";
+    }
+
+    /** Leaves out the lines that exceed the limits of a node. */
+    static List<Header> fitting(List<Header> lines) {
+        List<Header> fitting = new ArrayList<>();
+        for (Header line : lines) {
+            fitting.add(line);
+            if (!fitsNode(fitting)) {
+                fitting.removeLast();
+            }
+        }
+        return fitting;
     }
 
     static boolean fitsNode(List<Header> lines) {

@@ -180,6 +180,17 @@ public final class IdempotencyFilter implements Filter {
         public Builder scope(Function<HttpServletRequest, String> scope) {
             options.scope = requireNonNull(scope);
             options.needsScope = request -> true;
+            options.hasOwnScope = true;
+            return this;
+        }
+
+        /**
+         * Finds the id of the authenticated caller; null or an empty text stands for an anonymous one. Its retry is
+         * then replayed even if its token or session was renewed, and anyone else gets {@code other-caller}. Unlike a
+         * scope it changes no key. Default: the principal.
+         */
+        public Builder caller(Function<HttpServletRequest, String> caller) {
+            options.caller = requireNonNull(caller);
             return this;
         }
 

@@ -3,6 +3,7 @@ package holdfast.servlet;
 import holdfast.Envelope;
 import holdfast.Header;
 import holdfast.Outcome;
+import holdfast.internal.Completion;
 import holdfast.internal.Envelopes;
 import jakarta.servlet.http.HttpServletResponse;
 import java.time.Instant;
@@ -47,6 +48,14 @@ record Marks(Rules rules, String keyLine, String epoch) {
         });
     }
 
+    /** For the caller of an execution that gets its own response. */
+    void set(HttpServletResponse response, Completion.Report report) {
+        set(response, report.verdict(), report.expiresAt(), report.unavailable());
+        if (report.isFailure()) {
+            setFailure(response);
+        }
+    }
+
     void setReplayed(HttpServletResponse response, Outcome.Replay replay) {
         Envelope stored = replay.envelope();
         set(
@@ -62,7 +71,7 @@ record Marks(Rules rules, String keyLine, String epoch) {
     }
 
     /** Tells a caller that the work may have happened, and that no retry changes the response. */
-    static void setFailure(HttpServletResponse response) {
+    private static void setFailure(HttpServletResponse response) {
         response.setHeader(UNKNOWN_OUTCOME.name(), UNKNOWN_OUTCOME.value());
         response.setHeader("stripe-should-retry", "false");
     }

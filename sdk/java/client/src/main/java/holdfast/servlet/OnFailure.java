@@ -4,7 +4,7 @@ package holdfast.servlet;
 public enum OnFailure {
     /** The failure is stored, unless the work is repeatable or the policy says otherwise. */
     POLICY,
-    /** Such a status means that nothing was executed. */
+    /** Such a status means that nothing was executed. The severity {@code critical}, or {@code hold}, overrules it. */
     RELEASE,
     /** No retry runs before the lease has expired. */
     LAPSE

@@ -15,6 +15,9 @@ final class Options implements Cloneable {
     Function<HttpServletRequest, String> scope =
             request -> request.getUserPrincipal().getName();
     Predicate<HttpServletRequest> needsScope = request -> request.getUserPrincipal() != null;
+    /** Null stands for the principal. */
+    Function<HttpServletRequest, String> caller;
+
     Function<HttpServletRequest, KeySource> keySource = request -> null;
     Set<String> methods = Set.of("POST", "PATCH");
     Profile profile = Profile.DEFAULT;
@@ -29,6 +32,7 @@ final class Options implements Cloneable {
     Duration recordLimit = Duration.ofSeconds(5);
     Integer maxRequestBytes;
     int maxBufferedBytes = 256 << 20;
+    boolean hasOwnScope;
     boolean sharesKeys;
     boolean isRepeatable;
     boolean answersLocked;

@@ -6,7 +6,7 @@ public enum Profile {
     DEFAULT,
     /** A reused key gets 422. */
     IETF,
-    /** A reused key gets 400, and 5xx and 402 are stored. */
+    /** A reused key gets 400, and a 5xx or an exception is stored. */
     STRIPE,
     /** OASIS Repeatable Requests. */
     OASIS

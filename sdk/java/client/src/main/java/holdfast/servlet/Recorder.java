@@ -3,9 +3,11 @@ package holdfast.servlet;
 import holdfast.Envelope;
 import holdfast.Header;
 import holdfast.Outcome;
+import holdfast.Result;
 import holdfast.internal.Bytes;
 import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
+import holdfast.internal.Ending;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Tasks;
 import jakarta.servlet.http.HttpServletResponse;
@@ -39,11 +41,11 @@ final class Recorder {
     private volatile HeldResponse held;
     private ByteArrayOutputStream buffer = new ByteArrayOutputStream();
     private int status;
-    private Answer answer;
-    /** Of a relayed body: why it is not stored, its digest unless it is a stream, and its length so far. */
-    private String reason;
-
+    /** What is reported at the end of a relayed body. Null if the store was told before its head. */
+    private Ending relayed;
+    /** Of a relayed body: its digest unless it is a stream, and its length so far. */
     private MessageDigest digest;
+
     private long relayedBytes;
     private boolean isCallerGone;
     /** The application has learnt that its body did not arrive, or has failed within it. */
@@ -58,14 +60,11 @@ final class Recorder {
         BUFFERING,
         /** The container is about to dispatch to its error page, which is then the response. */
         AWAITING_ERROR_PAGE,
-        /** The body passes as it comes. The key is kept until the application ends. */
+        /** The body passes as it comes. */
         RELAYING,
         /** Further bytes are dropped. */
         ENDED
     }
-
-    /** What the caller is told about a response that the store gets. */
-    private record Kept(String verdict, Ending ending, Completion.Report report) {}
 
     private interface Step {
         void run() throws IOException;
@@ -122,7 +121,7 @@ final class Recorder {
                 boolean joins = fits || held.isNonBlocking();
                 buffer.write(bytes, offset, joins ? length : 0);
                 if (!fits) {
-                    beginRelay(Envelopes.SIZE_EXCEEDED, false);
+                    beginRelay(Envelopes.SIZE_EXCEEDED);
                 }
                 if (joins) {
                     return;
@@ -140,7 +139,7 @@ final class Recorder {
                 toCaller(target::flushBuffer);
             } else if (state == State.BUFFERING
                     && String.valueOf(target.getContentType()).startsWith("text/event-stream")) {
-                beginStream(false);
+                beginStream();
             } else if (state == State.BUFFERING && timer == null) {
                 silentAt = Deadline.in(rules.options().bufferIdleTimeout);
                 watchSilence();
@@ -162,14 +161,11 @@ final class Recorder {
                 endRelay(true);
                 return;
             }
-            readStatus(true);
+            status = target.getStatus();
             enter(State.ENDED);
-            Ending ending = attempt.ending(answer);
-            if (!ending.keepsResponse() || held.isShort(buffer.size())) {
-                attempt.giveUp(ending, status, ownHeaders(), target);
-            } else if (held.hasError()) {
-                awaitErrorPage(ending);
-            } else if (!record(ending, storedForm())) {
+            if (held.hasError() && !attempt.isGivenUp()) {
+                awaitErrorPage();
+            } else if (!answer(attempt.end(describeBuffered()))) {
                 return;
             }
             if (!held.hasError()) {
@@ -202,14 +198,12 @@ final class Recorder {
                 }
                 return;
             }
-            boolean isWhole = held.isWhole(buffer.size());
-            readStatus(isWhole);
-            if (isWhole && attempt.ending(answer).keepsResponse()) {
+            if (held.isWhole(buffer.size()) && !attempt.isGivenUp()) {
                 finish();
                 // The container would otherwise replace the response by its error page.
                 target.getOutputStream().close();
             } else {
-                beginStream(isWhole);
+                beginStream();
             }
         });
         abandon();
@@ -218,7 +212,7 @@ final class Recorder {
     /** Ends what is left without touching the response, which may belong to another request by now. */
     void abandon() {
         quietly(() -> {
-            if (state == State.RELAYING && isAbandonedDownload()) {
+            if (state == State.RELAYING && (relayed == null || isAbandonedDownload())) {
                 endRelay(false);
             } else if (state == State.BUFFERING || state == State.RELAYING) {
                 boolean isBrokenOff = state == State.RELAYING;
@@ -229,24 +223,12 @@ final class Recorder {
     }
 
     private void endWithException(int answered) {
-        Ending ending = answered == 500 ? attempt.endingOfException() : attempt.ending(Answer.of(answered, false));
-        if (ending == Ending.LAPSES) {
-            return;
-        }
         enter(State.ENDED);
-        if (ending.keepsResponse()) {
-            mark(keep(ending, Refusal.handlerFailed().response(rules.options(), null, answered)));
-        } else {
-            attempt.giveUp(ending, answered, List.of(), target);
+        Completion.Report report = attempt.endWithException(answered);
+        // The container writes the response, so that of another execution cannot replace it.
+        if (report.status() != Result.Status.UNKNOWN && report.first() == null) {
+            attempt.marks().set(target, report);
         }
-    }
-
-    /** {@code isWhole} says that the buffer has the whole body, at whose end gRPC-Web may have its status. */
-    private void readStatus(boolean isWhole) {
-        status = target.getStatus();
-        boolean isGrpcWeb = GrpcWeb.isResponse(status, target.getContentType());
-        GrpcWeb.End end = isGrpcWeb ? GrpcWeb.end(ownHeaders(), isWhole ? buffer.toByteArray() : null) : null;
-        answer = end == null ? Answer.of(status, target.containsHeader("retry-after")) : Answer.of(end);
     }
 
     private void relay(byte[] bytes, int offset, int length) throws IOException {
@@ -265,7 +247,7 @@ final class Recorder {
         boolean hides = !held.hasLength()
                 && !held.isNonBlocking()
                 && !attempt.workLeft().isZero()
-                && attempt.ending(answer).keepsResponse();
+                && !attempt.isGivenUp();
         try {
             if (!isCallerGone) {
                 write.run();
@@ -286,16 +268,16 @@ final class Recorder {
             return;
         }
         enter(State.ENDED);
-        Ending ending = attempt.ending(answer);
-        boolean isWhole = hasReturned && !isBroken && !held.isShort(relayedBytes);
-        if (ending.keepsResponse() && (isWhole || isAbandonedDownload())) {
-            keep(
-                    ending,
-                    Envelopes.statusOnly(
-                            status, reason, isWhole && digest != null ? Bytes.hex(digest.digest()) : null));
-        } else {
-            attempt.giveUp(ending, status, List.of(), null);
+        if (relayed == null) {
+            attempt.markStopped();
+            return;
         }
+        if (hasReturned && !isBroken && !held.isShort(relayedBytes)) {
+            relayed.bodySha256 = digest == null ? null : Bytes.hex(digest.digest());
+        } else if (!isAbandonedDownload()) {
+            relayed = Ending.brokenOff();
+        }
+        attempt.end(relayed);
     }
 
     /** Whether the caller has left a body whose length was declared, and whose work is so done. */
@@ -304,14 +286,12 @@ final class Recorder {
     }
 
     /** No call says that a container has no error page, so a timer records the status alone. */
-    private void awaitErrorPage(Ending ending) {
+    private void awaitErrorPage() {
         enter(State.AWAITING_ERROR_PAGE);
-        if (ending == Ending.STORED_FAILURE) {
-            Marks.setFailure(target);
-        }
+        Ending ending = describeHead(Envelopes.STREAMING);
         after(isErrorPage ? Duration.ZERO : rules.options().recordLimit, () -> {
             enter(State.ENDED);
-            keep(ending, Envelopes.statusOnly(status, Envelopes.STREAMING, null));
+            attempt.end(ending);
         });
     }
 
@@ -320,32 +300,35 @@ final class Recorder {
             return;
         }
         if (silentAt.hasPassed()) {
-            beginStream(false);
+            beginStream();
         } else {
             after(silentAt.remaining(), this::watchSilence);
         }
     }
 
-    private void beginStream(boolean isWhole) throws IOException {
-        beginRelay(Envelopes.STREAMING, isWhole);
-        if (!held.isNonBlocking() || target.getOutputStream().isReady()) {
+    private void beginStream() throws IOException {
+        beginRelay(Envelopes.STREAMING);
+        if (state == State.RELAYING
+                && (!held.isNonBlocking() || target.getOutputStream().isReady())) {
             toCaller(target::flushBuffer);
         }
     }
 
     /**
-     * Sends the head and the bytes so far. It records nothing yet: the application may fail before it has done its
-     * work.
+     * Sends the head and the bytes so far. A success is reported only at its end, because the application may send its
+     * head before it has done its work. The head of any other response says what the store has decided.
      */
-    private void beginRelay(String why, boolean isWhole) throws IOException {
-        readStatus(isWhole);
+    private void beginRelay(String why) throws IOException {
+        status = target.getStatus();
         enter(State.RELAYING);
-        reason = why;
-        digest = why.equals(Envelopes.SIZE_EXCEEDED) ? Bytes.sha256() : null;
-        Ending ending = attempt.ending(answer);
-        boolean isStored = ending == Ending.STORED || ending == Ending.STORED_FAILURE;
-        mark(new Kept(
-                isStored ? "executed" : "unknown", ending, new Completion.Report(null, isStored ? why : null, null)));
+        if (status / 100 == 2 && !attempt.isGivenUp()) {
+            relayed = describeHead(why);
+            digest = why.equals(Envelopes.SIZE_EXCEEDED) ? Bytes.sha256() : null;
+            attempt.marks().set(target, "executed", null, why);
+        } else if (!answer(attempt.endEarly(describeHead(why)))) {
+            enter(State.ENDED);
+            return;
+        }
         byte[] bytes = buffer.toByteArray();
         buffer = new ByteArrayOutputStream(0);
         if (bytes.length > 0) {
@@ -353,12 +336,11 @@ final class Recorder {
         }
     }
 
-    /** Returns false if another execution was recorded first, and its response was sent instead. */
-    private boolean record(Ending ending, Envelope stored) throws IOException {
-        Kept kept = keep(ending, stored);
-        Outcome.Replay first = kept.report().first();
+    /** Marks the response. Returns false if another execution was recorded first, and its response was sent instead. */
+    private boolean answer(Completion.Report report) throws IOException {
+        Outcome.Replay first = report.first();
         if (first == null) {
-            mark(kept);
+            attempt.marks().set(target, report);
             return true;
         }
         target.reset();
@@ -371,29 +353,25 @@ final class Recorder {
         return false;
     }
 
-    private Kept keep(Ending ending, Envelope stored) {
-        if (ending == Ending.REFUSED) {
-            return new Kept(attempt.refuse(stored), ending, new Completion.Report(null, null, null));
+    private Ending describeBuffered() {
+        if (held.isShort(buffer.size())) {
+            return Ending.brokenOff();
         }
-        Completion.Report report = attempt.record(ending, stored, cookies);
-        return new Kept(report.expiresAt() == null ? "unrecorded" : "executed", ending, report);
+        List<Header> own = ownHeaders();
+        var stored = new Envelope(status, rules.storedHeaders(own), buffer.toByteArray());
+        return attempt.describe(cookies.add(stored, own), sentHeaders());
     }
 
-    private void mark(Kept kept) {
-        attempt.marks()
-                .set(
-                        target,
-                        kept.verdict(),
-                        kept.report().expiresAt(),
-                        kept.report().unavailable());
-        if (kept.ending() == Ending.STORED_FAILURE) {
-            Marks.setFailure(target);
-        }
+    private Ending describeHead(String why) {
+        var head = new Envelope(status, rules.storedHeaders(ownHeaders()), new byte[0]);
+        return attempt.describeHead(head, sentHeaders(), why);
     }
 
-    private Envelope storedForm() {
-        List<Header> headers = ownHeaders();
-        return cookies.add(attempt.storedForm(status, headers, buffer.toByteArray()), headers);
+    /** A filter in front may set {@code Content-Encoding} before it compresses what the application writes. */
+    private List<Header> sentHeaders() {
+        List<Header> sent = held.headers();
+        sent.removeIf(header -> header.name().equals("content-encoding") && outerHeaders.contains(header));
+        return sent;
     }
 
     private List<Header> ownHeaders() {

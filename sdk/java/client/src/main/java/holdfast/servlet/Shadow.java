@@ -1,15 +1,20 @@
 package holdfast.servlet;
 
+import holdfast.Envelope;
+import holdfast.Header;
 import holdfast.Outcome;
 import holdfast.Reservation;
+import holdfast.Result;
 import holdfast.StoreException;
-import holdfast.internal.Bytes;
+import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
+import holdfast.internal.Ending;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Grant;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -20,29 +25,29 @@ final class Shadow {
     private final IdempotencyFilter.Shared shared;
     private final Rules rules;
     private final Verdict verdict;
-    private final Head head;
     private final BodyProgress progress;
-    private final CompletableFuture<Answer> status = new CompletableFuture<>();
+    /** Its value is null if the application has ended without a response. */
+    private final CompletableFuture<Seen> seen = new CompletableFuture<>();
 
-    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict, BodyProgress progress, Head head) {
-        this.head = head;
+    /** The head of a response. It stands for the exception unless that is null. */
+    record Seen(int status, List<Header> headers, Throwable thrown) {}
+
+    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict, BodyProgress progress) {
         this.shared = shared;
         this.rules = rules;
         this.verdict = verdict;
         this.progress = progress;
     }
 
-    void begin(Reservation real, String product) {
+    void begin(Reservation reservation, String product) {
         if (!shared.observed().tryAcquire()) {
             verdict.report("unseen");
             return;
         }
-        Reservation own = real.withKey("observed." + Bytes.sha256Hex(real.key()))
-                .withWaitFor(Duration.ZERO)
-                .withRepeatable(true);
+        Reservation own = reservation.withWaitFor(Duration.ZERO);
         shared.store().caller().tasks().run(() -> {
             try {
-                observe(shared.store().reserve(own, product, null));
+                observe(own, shared.store().reserve(own, rules.kind(), product));
             } catch (StoreException e) {
                 verdict.report(Refusal.of(e).problem.code);
             } finally {
@@ -51,12 +56,12 @@ final class Shadow {
         });
     }
 
-    /** The answer is null if the application has failed. Only the first call counts. */
-    void finish(Answer answered) {
-        status.complete(answered);
+    /** Only the first call counts. */
+    void finish(Seen response) {
+        seen.complete(response);
     }
 
-    private void observe(Store.Reserved reserved) {
+    private void observe(Reservation reservation, Store.Reserved reserved) {
         if (reserved.outcome() instanceof Outcome.Replay replay) {
             verdict.replayed(replay);
         } else if (reserved.outcome() instanceof Outcome.OtherCaller) {
@@ -64,29 +69,28 @@ final class Shadow {
         } else if (reserved.grant() == null) {
             verdict.report(Refusal.of(reserved.outcome()).problem.code);
         } else {
-            Tasks.await(status, Deadline.in(rules.options().workLimit));
-            verdict.report(settle(reserved.grant(), status.getNow(null)));
+            reserved.grant().suppressWarning();
+            Tasks.await(seen, Deadline.in(rules.options().workLimit));
+            verdict.report(settle(reservation, reserved.grant(), seen.getNow(null)));
         }
     }
 
-    private Ending ending(Answer answered) {
-        return progress.spoils(answered.status())
-                ? rules.endingOfUnknownEffect()
-                : rules.ending(answered, head::hasCredentials);
-    }
-
-    private String settle(Grant grant, Answer answered) {
-        Deadline limit = Deadline.in(rules.options().recordLimit);
-        return switch (answered == null ? Ending.LAPSES : ending(answered)) {
-            case STORED, STORED_FAILURE -> {
-                grant.complete(Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED, null), limit);
-                yield "executed";
-            }
-            case RELEASED, REFUSED, FAILED -> grant.release(limit) ? "released" : "unknown";
-            case LAPSES -> {
-                grant.lapse();
-                yield answered == null ? "died" : "unknown";
-            }
-        };
+    private String settle(Reservation reservation, Grant grant, Seen response) {
+        if (response == null) {
+            grant.lapse();
+            return "died";
+        }
+        List<Header> type =
+                response.headers().stream().filter(Head::describesBody).toList();
+        var head = new Envelope(response.status(), type, new byte[0]);
+        Ending ending = rules.describe(head, response.headers(), reservation, false);
+        ending.unavailable = Envelopes.SIZE_EXCEEDED;
+        ending.interruption = progress.isBroken() ? Ending.Interruption.UPLOAD : null;
+        if (response.thrown() != null && response.status() >= 500) {
+            ending.exception = Ending.typeOf(response.thrown());
+            ending.mayContinue = true;
+        }
+        Completion.Report report = grant.end(ending, Deadline.in(rules.options().recordLimit));
+        return ending.exception != null && report.status() == Result.Status.UNKNOWN ? "died" : report.verdict();
     }
 }

@@ -72,6 +72,7 @@ record Mounts(Json config, HoldfastClient client) implements ServletContextIniti
             case "methods" -> builder.methods(texts(value));
             case "endpoint" -> builder.endpoint(request -> value.text());
             case "scope_header" -> builder.scope(request -> request.getHeader(value.text()));
+            case "caller_header" -> builder.caller(request -> request.getHeader(value.text()));
             case "repeatable" -> builder.repeatable();
             case "shared_keys" -> builder.sharedKeys();
             case "pages" -> builder.pages(value.text());

@@ -118,13 +118,14 @@ public final class PendingAction {
         int status = response.code();
         String keyStatus = response.header("Idempotency-Status");
         // These refuse the caller, so they say nothing about an earlier send. The user signs in, and the retry runs.
-        if (status == 401 || status == 403 || status == 407) {
+        if (status == 401 || status == 407) {
             return false;
         }
         if ("executed".equals(keyStatus) || "true".equals(response.header("Idempotent-Replayed"))) {
             return true;
         }
-        if (status >= 500 || "unknown".equals(keyStatus) || invitesRetry(response)) {
+        // A 403 that is not stored may refuse the caller too.
+        if (status == 403 || status >= 500 || "unknown".equals(keyStatus) || invitesRetry(response)) {
             return false;
         }
         return (status != 409 && status != 423) || !OPEN_PROBLEM.matcher(body).find();

@@ -260,8 +260,10 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
 
     /** Whether a response ends its operation: it neither invites a retry, nor leaves open whether the work happened. */
     private static boolean isFinal(int status, HttpHeaders headers, boolean isRetry) {
-        // These may refuse the caller before the key is looked at, so they say nothing about an earlier send.
-        if (isUnknown(headers) || (isRetry && (status == 401 || status == 403 || status == 407))) {
+        // These may refuse the caller before the key is looked at, so they say nothing about an earlier send. But the
+        // key of a stored 403 would replay that, even to a call whose credentials were corrected.
+        boolean isDenial = status == 401 || status == 407 || (status == 403 && !isStored(headers));
+        if (isUnknown(headers) || (isRetry && isDenial)) {
             return false;
         }
         // Holdfast's own 409s have the advice, and after each of them a new key could repeat the work.

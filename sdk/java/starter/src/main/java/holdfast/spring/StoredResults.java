@@ -67,7 +67,7 @@ final class StoredResults {
             return new Envelope(200, headers, json(result, adjustments).getBytes(UTF_8));
         } catch (RuntimeException | LinkageError | StackOverflowError e) {
             Tasks.LOG.log(Level.ERROR, "a result is not stored, because it cannot be written as JSON", e);
-            return Envelopes.statusOnly(200, Envelopes.STREAMING, null);
+            return Envelopes.statusOnly(200, Envelopes.STREAMING);
         }
     }
 

@@ -3,16 +3,12 @@ package holdfast.spring;
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
-import holdfast.Header;
 import holdfast.internal.Bytes;
 import holdfast.internal.Deadline;
-import holdfast.internal.Requester;
 import java.security.MessageDigest;
 import java.time.Duration;
 import java.util.ArrayDeque;
-import java.util.ArrayList;
 import java.util.Deque;
-import java.util.List;
 import java.util.Optional;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
@@ -37,10 +33,7 @@ final class UnansweredCalls {
 
     /** What makes two calls equal, but for their bodies. Later interceptors may add headers, so it is read first. */
     static String target(HttpRequest request) {
-        List<Header> lines = new ArrayList<>();
-        request.getHeaders()
-                .forEach((name, values) -> values.forEach(value -> lines.add(new Header(name, String.valueOf(value)))));
-        return request.getMethod() + " " + request.getURI() + Requester.credentials(lines) + "\n";
+        return request.getMethod() + " " + request.getURI() + OutgoingSender.of(request.getHeaders()) + "\n";
     }
 
     /** Omits the boundary of a form, because each try of a retry loop encodes the form with another one. */

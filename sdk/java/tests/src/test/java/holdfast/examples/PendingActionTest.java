@@ -112,6 +112,8 @@ class PendingActionTest {
         "200, idempotency-status, unknown, , false",
         "401, a, b, , false",
         "403, a, b, , false",
+        "403, idempotency-status, executed, , true",
+        "403, idempotent-replayed, true, , true",
         "401, idempotent-replayed, true, , false",
         "409, stripe-should-retry, false, other-caller, true",
         "408, a, b, , false",

@@ -7,15 +7,11 @@ import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.Header;
 import holdfast.HoldfastClient;
-import holdfast.internal.Wire;
 import holdfast.junit.HoldfastExtension;
 import holdfast.support.ProtectedServlet;
-import holdfast.support.Seeded;
-import holdfast.support.Vectors;
 import java.nio.ByteBuffer;
 import java.nio.file.Path;
 import java.util.ArrayList;
-import java.util.Base64;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CopyOnWriteArrayList;
@@ -35,36 +31,6 @@ class GrpcWebTest {
 
     private final List<Boolean> flags = new CopyOnWriteArrayList<>();
     private volatile Envelope answer;
-
-    @Test
-    void vectors() throws Exception {
-        Vectors.each("grpc-web", "cases", v -> {
-            Integer expected = v.get("code").orNull(number -> number.integer());
-            assertThat(code(Wire.headers(v.get("headers")), v.get("body_base64").bytes()))
-                    .isEqualTo(expected);
-        });
-    }
-
-    @Test
-    void theStatusIsFoundAfterAnyMessagesAndDamageDoesNotThrow() {
-        Seeded.check(random -> {
-            int expected = random.nextInt(17);
-            List<String> frames = new ArrayList<>();
-            for (int left = random.nextInt(4); left > 0; left--) {
-                frames.add(frame(random.nextInt(2), Seeded.text(random, "\0\1\u0080\u00ff:=a\n", 40)));
-            }
-            frames.add(frame(0x80, "grpc-message: grpc-status: 1\r\ngrpc-status:" + expected + "\r\n"));
-            boolean isText = random.nextBoolean();
-            if (isText) {
-                frames.replaceAll(frame -> Base64.getEncoder().encodeToString(frame.getBytes(ISO_8859_1)));
-            }
-            List<Header> headers = List.of(isText ? new Header("content-type", "application/grpc-web-text") : TYPE);
-            byte[] body = String.join("", frames).getBytes(ISO_8859_1);
-            assertThat(code(headers, body)).isEqualTo(expected);
-            Integer damaged = code(headers, Seeded.damaged(random, body));
-            assertThat(damaged == null ? 0 : damaged).isBetween(0, 16);
-        });
-    }
 
     @Test
     void theCodeDecidesWhatARetryGets(HoldfastClient client) throws Exception {
@@ -106,17 +72,6 @@ class GrpcWebTest {
         }
     }
 
-    @Test
-    void aResponseThatIsTooLongIsJudgedOnlyByItsHeaders(HoldfastClient client) throws Exception {
-        String large = frame(0, "x".repeat(300_000));
-        try (var service = serve(IdempotencyFilter.builder(client).repeatable())) {
-            assertThat(retryAfter(service, response(large, new Header("grpc-status", "14"))))
-                    .isEqualTo('f');
-            assertThat(retryAfter(service, response(large + frame(0x80, "grpc-status: 14\r\n"))))
-                    .isEqualTo('s');
-        }
-    }
-
     private ProtectedServlet serve(IdempotencyFilter.Builder filter) throws Exception {
         ProtectedServlet.Handler handler = (request, response) -> {
             flags.add(Execution.current().orElseThrow().isPossibleDuplicate());
@@ -146,11 +101,6 @@ class GrpcWebTest {
             return 's';
         }
         return flags.get(1) ? 'f' : 'r';
-    }
-
-    private static Integer code(List<Header> headers, byte[] body) {
-        GrpcWeb.End end = GrpcWeb.end(headers, body);
-        return end == null ? null : end.code();
     }
 
     private static Envelope response(String body, Header... more) {

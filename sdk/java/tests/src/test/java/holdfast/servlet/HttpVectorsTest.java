@@ -13,7 +13,6 @@ import holdfast.Outcome;
 import holdfast.StoreException;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Json;
-import holdfast.internal.Requester;
 import holdfast.internal.Wire;
 import holdfast.support.Seeded;
 import holdfast.support.Vectors;
@@ -28,7 +27,6 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.stream.Collectors;
-import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
 
 class HttpVectorsTest {
@@ -135,50 +133,6 @@ class HttpVectorsTest {
     }
 
     @Test
-    void endings() throws IOException {
-        each("endings", "statuses", v -> {
-            Rules plain = rules(v.get("rules"));
-            String webhook = text(v.get("rules"), "webhook");
-            var rules = new Rules(plain.options(), plain.contract(), webhook != null, "unverified".equals(webhook));
-            boolean invitesRetry = v.get("retry_after").bool();
-            for (Ending expected : Ending.values()) {
-                for (List<Integer> range :
-                        v.get(expected.name().toLowerCase(Locale.ROOT)).list(ends -> ends.list(Json::integer))) {
-                    assertThat(IntStream.rangeClosed(range.get(0), range.get(1)))
-                            .allMatch(
-                                    status -> rules.ending(Answer.of(status, invitesRetry), v.get("credentials")::bool)
-                                            == expected);
-                }
-            }
-        });
-        assertThat(IntStream.rangeClosed(0, 16)
-                        .map(code ->
-                                Answer.of(new GrpcWeb.End(code, false, false)).status()))
-                .isEqualTo(Vectors.file("endings").get("grpc_statuses").list(Json::integer));
-    }
-
-    @Test
-    void callers() throws IOException {
-        for (Requester.Kind kind : Requester.Kind.values()) {
-            assertThat(Vectors.file("callers")
-                            .get(kind.name().toLowerCase(Locale.ROOT))
-                            .list(Json::text))
-                    .allMatch(name -> Requester.kind(name) == kind);
-        }
-        each("callers", "cases", v -> {
-            List<Header> headers = Wire.headers(v.get("headers"));
-            String host =
-                    Requester.hostName(headers, Header.first(headers, "host").orElse(""));
-            assertThat(head(headers).hasCredentials())
-                    .isEqualTo(v.get("has_credentials").bool());
-            assertThat(Requester.of(text(v, "key"), host, Requester.credentials(headers), false)
-                            .digest())
-                    .isEqualTo(text(v, "caller"));
-            assertThat(Requester.of(text(v, "key"), host, "", false).digest()).isEqualTo(text(v, "of_webhook"));
-        });
-    }
-
-    @Test
     void problems() throws IOException {
         each("problems", "cases", v -> {
             if (!v.get("gateway_only").bool()) {
@@ -196,10 +150,9 @@ class HttpVectorsTest {
     void envelopes() throws IOException {
         each("envelopes", "responses", v -> {
             Envelope sent = Wire.envelope(v.get("response"));
-            var attempt = new Attempt(null, new Marks(rules(v.get("rules")), "k", null), null, null, null, false);
-            assertSame(attempt.storedForm(sent.status(), sent.headers(), sent.body()), v.get("envelope"));
+            List<Header> stored = rules(v.get("rules")).storedHeaders(sent.headers());
+            assertSame(new Envelope(sent.status(), stored, sent.body()), v.get("envelope"));
         });
-        each("envelopes", "outcomes", v -> assertSame(statusOnly(v), v.get("envelope")));
         each("envelopes", "decoded", v -> {
             Envelope stored = Wire.envelope(v.get("envelope"));
             Optional<Envelope> replay = Envelopes.replayable(stored);
@@ -253,26 +206,14 @@ class HttpVectorsTest {
         options.stage = v.get("stage").orNull(stage -> stage.constant(Stage.class));
         options.profile =
                 v.get("profile").isNull() ? Profile.DEFAULT : v.get("profile").constant(Profile.class);
-        options.onFailure = v.get("on_failure").isNull()
-                ? OnFailure.POLICY
-                : v.get("on_failure").constant(OnFailure.class);
         options.answersLocked = "locked".equals(text(v, "in_flight"));
         String severity = Objects.requireNonNullElse(text(v, "severity"), "high");
-        options.isRepeatable = Boolean.TRUE.equals(v.get("repeatable").value());
-        Contract.OnLapse onLapse = v.get("on_lapse").isNull()
-                ? Map.of("critical", Contract.OnLapse.HOLD, "high", Contract.OnLapse.DEFAULT)
-                        .getOrDefault(severity, Contract.OnLapse.REGRANT)
-                : v.get("on_lapse").constant(Contract.OnLapse.class);
         Duration retention = Duration.ofHours(
                 Map.of("critical", 168, "high", 72, "medium", 24, "low", 1).get(severity));
         List<String> headers = v.get("headers").isNull()
                 ? Contract.UNKNOWN.headers()
                 : v.get("headers").list(name -> name.text().toLowerCase(Locale.ROOT));
-        List<Integer> statuses = v.get("statuses").orNull(list -> list.list(Json::integer));
-        return new Rules(
-                options,
-                new Contract(Stage.OPTIONAL, false, onLapse, retention, statuses, headers, 0, null, ""),
-                false);
+        return Rules.of(options, new Contract(Stage.OPTIONAL, false, retention, headers, 0, null, ""), null);
     }
 
     private static String deliver(Json v, List<Header> headers, String body) throws Exception {
@@ -302,7 +243,9 @@ class HttpVectorsTest {
     }
 
     private static Envelope statusOnly(Json v) {
-        return Envelopes.statusOnly(v.get("status").integer(), text(v, "reason"), text(v, "sha256"));
+        Envelope outcome = Envelopes.statusOnly(v.get("status").integer(), text(v, "reason"));
+        String sha256 = text(v, "sha256");
+        return sha256 == null ? outcome : Envelopes.with(outcome, new Header(Envelopes.BODY_SHA256, sha256));
     }
 
     private static Instant instant(Json unixMs) {

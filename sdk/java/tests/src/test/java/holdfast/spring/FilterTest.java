@@ -246,7 +246,7 @@ class FilterTest {
                 .extracting(counter -> counter.getId().getTag("verdict") + " " + (int) counter.count())
                 .containsOnly("executed 1", "replayed 1", "key-invalid 1", "no-key 2");
         assertThat(meters.get("holdfast.calls")
-                        .tags("call", "complete", "result", "ok")
+                        .tags("call", "end", "result", "ok")
                         .timer()
                         .count())
                 .isPositive();

@@ -1,5 +1,6 @@
 package holdfast.spring;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
@@ -23,6 +24,7 @@ import java.io.PrintWriter;
 import java.io.StringWriter;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.Base64;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -120,6 +122,50 @@ class RetryLoopTest {
                 new ScriptedServer(request -> new Envelope(status, List.of(new Header(name, value)), new byte[0]))) {
             catchThrowable(() -> post(bank, "/pay", "five"));
             catchThrowable(() -> post(bank, "/pay", "five"));
+            assertThat(Set.copyOf(keys(bank, "/pay"))).hasSize(isTaken ? 1 : 2);
+        }
+    }
+
+    @ParameterizedTest
+    @CsvSource({"403, replayed, false", "403, executed, false", "403, none, true", "401, replayed, true"})
+    void aStoredDenialEndsARetryLoop(int status, String verdict, boolean keepsKey) throws Exception {
+        var mark = verdict.equals("replayed")
+                ? new Header("idempotent-replayed", "true")
+                : new Header("idempotency-status", verdict);
+        try (var bank = new ScriptedServer(
+                request -> request.nth() == 1 ? Envelope.of(504) : new Envelope(status, List.of(mark), new byte[0]))) {
+            for (int tries = 0; tries < 3; tries++) {
+                catchThrowable(() -> post(bank, "/pay", "five"));
+            }
+            assertThat(Set.copyOf(keys(bank, "/pay"))).hasSize(keepsKey ? 1 : 2);
+        }
+    }
+
+    @ParameterizedTest
+    @CsvSource(delimiter = '|', textBlock = """
+            authorization | {"iss":"a","sub":"ada","jti":1} | {"jti":2,"sub":"ada","iss":"a"} | true
+            authorization | {"sub":"ada"} | {"sub":"bob"} | false
+            authorization | {"iss":"a","sub":"ada"} | {"iss":"b","sub":"ada"} | false
+            authorization | {"sub":"ada","org_id":1} | {"sub":"ada","org_id":2} | false
+            authorization | {"uid":"ada"} | {"uid":"bob"} | false
+            authorization | AWS4-HMAC-SHA256 Credential=ADA/1 | AWS4-HMAC-SHA256 Credential=ADA/2 | true
+            authorization | AWS4-HMAC-SHA256 Credential=ADA/1 | AWS4-HMAC-SHA256 Credential=BOB/1 | false
+            x-signature | 1 | 2 | true
+            x-amz-date | 1 | 2 | true
+            x-request-user | ada | bob | false
+            x-request-token | ada | bob | false
+            grpc-metadata-macaroon | ada | bob | false
+            cookie | session=ada | session=bob | false
+            """)
+    void aTryWithANewTokenOrSignatureTakesOverTheKeyOfItsCallerOnly(
+            String name, String first, String second, boolean isTaken) throws Exception {
+        try (var bank = new ScriptedServer(request -> Envelope.of(504))) {
+            for (String value : List.of(first, second)) {
+                String claims = Base64.getUrlEncoder().withoutPadding().encodeToString(value.getBytes(UTF_8));
+                String sent = value.startsWith("{") ? "Bearer e30." + claims + ".c2ln" : value;
+                catchThrowable(
+                        () -> post(rest.mutate().defaultHeader(name, sent).build(), bank.url() + "/pay", "five"));
+            }
             assertThat(Set.copyOf(keys(bank, "/pay"))).hasSize(isTaken ? 1 : 2);
         }
     }
