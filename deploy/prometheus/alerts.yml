@@ -518,6 +518,15 @@ groups:
           description: "It sends known keys with other requests, which get 409 and do not run."
           runbook_url: https://holdfast.example/docs/operations/reused-keys.md
 
+      - alert: HoldfastOtherCallers
+        expr: sum by (tenant, endpoint) (increase(holdfast_reserves_total{outcome="other_caller"}[15m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "requests on {{ $labels.endpoint }} of {{ $labels.tenant }} are refused as another caller's"
+          description: "They may be correct retries with renewed credentials. The nodes' logs name what has differed, and the remedy."
+          runbook_url: https://holdfast.example/docs/operations/reused-keys.md
+
       - alert: HoldfastQuotaNear
         expr: >-
           max by (tenant) (

@@ -311,6 +311,8 @@ tests:
         values: 40x19 40+60x15 stale
       - series: holdfast_modified_replay_alarms_total{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge"}
         values: 0x20 1x40
+      - series: holdfast_reserves_total{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge", outcome="other_caller"}
+        values: 0x20 1x40
       - series: holdfast_tenant_keys{job="holdfast", instance="pay-1", tenant="shop"}
         values: 89x15 95x10 50x35
       - series: holdfast_tenant_max_keys{job="holdfast", instance="pay-1", tenant="shop"}
@@ -332,6 +334,14 @@ tests:
               summary: a client of shop reuses keys on charge
               description: It sends known keys with other requests, which get 409 and do not run.
               runbook_url: https://holdfast.example/docs/operations/reused-keys.md
+      - alertname: HoldfastOtherCallers
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: { severity: ticket, tenant: shop, endpoint: charge }
+            exp_annotations:
+              summary: requests on charge of shop are refused as another caller's
+              description: They may be correct retries with renewed credentials. The nodes' logs name what has differed, and the remedy.
+              runbook_url: https://holdfast.example/docs/operations/reused-keys.md
       - alertname: HoldfastQuotaNear
         eval_time: 23m
         exp_alerts:
@@ -344,6 +354,7 @@ tests:
       - { alertname: HoldfastOutcomesUnknown, eval_time: 19m, exp_alerts: [] }
       - { alertname: HoldfastOutcomesUnknown, eval_time: 45m, exp_alerts: [] }
       - { alertname: HoldfastKeysReused, eval_time: 45m, exp_alerts: [] }
+      - { alertname: HoldfastOtherCallers, eval_time: 45m, exp_alerts: [] }
 
   - name: a short and a long pause, and events that wait for over an hour
     interval: 1m

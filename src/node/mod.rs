@@ -247,7 +247,7 @@ impl Node {
             hosts: settings.console_hosts.clone(),
             generate_secret: identity::secret,
         };
-        let issuers = Issuers::start(&settings.issuers, &settings.data_dir, &mut tasks);
+        let issuers = Issuers::start(&settings.issuers, Some(&settings.data_dir), &mut tasks);
         let provider = issuers.login_provider();
         let start_pages = |services, tasks: &mut _| console::start(services, console, provider, tasks);
         let serve = api::serve(

@@ -264,7 +264,7 @@ test("a key that is not found names the likely cause, and blanks around a scope 
   (await keyPage("order")).expect(200, /no record.*found only with that scope/);
   (await keyPage("order", { scope: "Ada" })).expect(200, /no record.*Check the scope/);
   (await keyPage("order", { scope: "ada", tenant: "acne" })).expect(200, /no record.*Check the tenant/);
-  (await keyPage("order", { scope: "ada " })).expect(200, /Every retry gets the stored response/);
+  (await keyPage("order", { scope: "ada " })).expect(200, /Every retry of its caller gets the stored response/);
   const form = await visitor.page("erase", { tenant: TENANT });
   (await visitor.submit(form, { keys: "scope", scope: "ada ", confirm: "erase" })).expect(200, /Erased/);
   (await keyPage("order", { scope: "ada" })).expect(200, /was erased/);

@@ -14,6 +14,8 @@ pub(crate) const MAX_IGNORED_FIELDS: usize = 64;
 pub(crate) const MAX_REMEMBERED_REFUSALS: usize = 4_096;
 /// Pause between two warnings about such refusals on one endpoint, in milliseconds.
 pub(crate) const REFUSAL_WARNING_MS: u64 = 60_000;
+/// How long such a warning stays a finding, in milliseconds: as long as its alert.
+pub(crate) const REFUSAL_FINDING_MS: u64 = 900_000;
 /// When a client with one digest for all credentials retries a key that has one for each, in milliseconds. That lasts for
 /// one deployment of its service.
 pub(crate) const NEWER_CLIENT_RETRY_MS: u64 = 1_000;
@@ -22,3 +24,5 @@ pub(crate) const NEWER_CLIENT_RETRY_MS: u64 = 1_000;
 pub(crate) const MAX_LAPSING_ATTEMPT: u32 = 32;
 /// Statuses in one list of an End: all that exist.
 pub(crate) const MAX_LISTED_STATUSES: usize = 500;
+/// Bytes of the response in which the login of a gateway's upstream names a caller.
+pub(crate) const MAX_LOGIN_RESPONSE_BYTES: usize = 256 * 1_024;

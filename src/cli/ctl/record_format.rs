@@ -50,7 +50,12 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
         ("lease", exact_duration(record.lease_ms.into())),
         ("retention", exact_duration(record.retention_ms)),
     ]);
-    let story = [("path", &record.path), ("correlation", &record.correlation_id), ("cause", &record.cause)];
+    let story = [
+        ("path", &record.path),
+        ("correlation", &record.correlation_id),
+        ("cause", &record.cause),
+        ("other caller", &record.other_caller),
+    ];
     rows.extend(story.into_iter().filter(|(_, text)| !text.is_empty()).map(|(name, text)| (name, one_line(text))));
     if let Some(checkpoint) = &record.checkpoint {
         rows.push(("checkpoint", format!("{} ({} bytes)", checkpoint.name, checkpoint.data.len())));
@@ -179,6 +184,7 @@ fn record_document(record: &v1::Record) -> Value {
         "expires_at_unix_ms": (record.expires_at_unix_ms > 0).then_some(record.expires_at_unix_ms),
         "began_at_unix_ms": (record.began_at_unix_ms > 0).then_some(record.began_at_unix_ms),
         "cause": (!record.cause.is_empty()).then_some(&record.cause),
+        "other_caller": (!record.other_caller.is_empty()).then_some(&record.other_caller),
         "path": (!record.path.is_empty()).then_some(&record.path),
         "correlation_id": (!record.correlation_id.is_empty()).then_some(&record.correlation_id),
         "revision": record.revision,

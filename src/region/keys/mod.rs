@@ -18,7 +18,7 @@ mod granted_keys;
 pub(super) mod leader_call;
 mod local_grants;
 mod losses;
-pub(super) pub(crate) mod other_callers;
+pub(crate) mod other_callers;
 mod placement;
 mod presumed_grants;
 mod registration;

@@ -10,6 +10,7 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, RecordKey, TenantId};
 use crate::base::limits;
 use crate::region::calls::{ReserveCall, ReserveOutcome};
+use crate::reports::health::{Finding, kinds};
 use crate::rules::caller::{Difference, Judgement};
 use crate::rules::reservation::Record;
 
@@ -21,7 +22,8 @@ pub(crate) struct OtherCallers(Mutex<Remembered>);
 struct Remembered {
     /// The oldest first.
     refusals: VecDeque<(RecordKey, String)>,
-    warned_at: BTreeMap<(TenantId, EndpointName), Monotonic>,
+    /// The last warning about each endpoint.
+    warnings: BTreeMap<(TenantId, EndpointName), (Monotonic, String)>,
 }
 
 /// The outcome of a call whose caller is not known to own the record. An error has a difference that is worth remembering.
@@ -53,6 +55,18 @@ impl OtherCallers {
         self.remembered().refusals.iter().rfind(|(refused, _)| refused == key).map(|(_, advice)| advice.clone())
     }
 
+    /// One finding for each endpoint with a recent refusal.
+    pub(crate) fn findings(&self, now: Monotonic) -> Vec<Finding> {
+        let remembered = self.remembered();
+        let recent = remembered.warnings.iter().filter(|(_, (at, _))| is_within(limits::REFUSAL_FINDING_MS, *at, now));
+        let finding = |((tenant, endpoint), (_, advice)): (&(TenantId, EndpointName), &(Monotonic, String))| Finding {
+            kind: &kinds::OTHER_CALLERS,
+            summary: format!("A request on {endpoint} of {tenant} was refused as another caller's: {advice}"),
+            advice: "It has not run. If it was a correct retry, its caller has not got the response of its first request.",
+        };
+        recent.take(kinds::MAX_OF_A_KIND).map(finding).collect()
+    }
+
     fn remembered(&self) -> MutexGuard<'_, Remembered> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -64,12 +78,19 @@ impl Remembered {
             self.refusals.pop_front();
         }
         self.refusals.push_back((call.key.clone(), advice.to_owned()));
-        self.warned_at.retain(|_, at| now.since(*at) < Duration::from_millis(limits::REFUSAL_WARNING_MS));
         let endpoint = (call.key.tenant.clone(), call.endpoint.clone());
-        if self.warned_at.len() < limits::MAX_REMEMBERED_REFUSALS && !self.warned_at.contains_key(&endpoint) {
+        if self.warnings.get(&endpoint).is_some_and(|(at, _)| is_within(limits::REFUSAL_WARNING_MS, *at, now)) {
+            return;
+        }
+        self.warnings.retain(|_, (at, _)| is_within(limits::REFUSAL_FINDING_MS, *at, now));
+        if self.warnings.len() < limits::MAX_REMEMBERED_REFUSALS {
             let (tenant, name) = (endpoint.0.as_str(), endpoint.1.as_str());
             tracing::warn!(tenant, endpoint = name, advice, "a request was refused as another caller's");
-            self.warned_at.insert(endpoint, now);
+            self.warnings.insert(endpoint, (now, advice.to_owned()));
         }
     }
+}
+
+fn is_within(period_ms: u64, at: Monotonic, now: Monotonic) -> bool {
+    now.since(at) < Duration::from_millis(period_ms)
 }

@@ -121,9 +121,11 @@ impl KeyQueries<'_> {
         self.count(Waiting::ToFinish)
     }
 
-    /// The findings on work that waits.
+    /// The findings on work that waits, and on callers that this node has refused.
     pub(crate) fn findings(self, now_unix_ms: u64) -> Vec<Finding> {
-        of_waiting_work(&self.paused(), &self.kept(), &self.suspended(), now_unix_ms)
+        let mut findings = of_waiting_work(&self.paused(), &self.kept(), &self.suspended(), now_unix_ms);
+        findings.extend(self.region.keys.other_callers.findings(clock::monotonic()));
+        findings
     }
 
     /// The endpoints on which work is paused in this region.

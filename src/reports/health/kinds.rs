@@ -87,6 +87,7 @@ kinds! {
     VERDICT_CONTRADICTED = "verdict_contradicted" TICKET "HoldfastVerdictContradicted" "unknown-outcomes";
     OVERLOADED = "overloaded" TICKET "HoldfastOverloaded" "slow-node";
     KEYS_REUSED = "keys_reused" TICKET "HoldfastKeysReused" "reused-keys";
+    OTHER_CALLERS = "other_callers" TICKET "HoldfastOtherCallers" "reused-keys";
     QUOTA_NEAR = "quota_near" TICKET "HoldfastQuotaNear" "quota";
     BACKUP_OLD = "backup_old" TICKET "HoldfastBackupOld" "old-backup";
 }

@@ -302,6 +302,7 @@ impl Document {
     pub fn complete(&self) -> Result<CompletePolicy, Vec<FieldError>> {
         let mut defaults = Self::defaults(self.severity);
         // A region cannot hold a key that another one grants, so the default would silently turn `local` into `home`.
+        // Only stored policies can omit the field: lint refuses a new one.
         if self.severity == Severity::High && self.consistency == Some(Consistency::Local) {
             defaults.on_lapse = Some(OnLapse::Regrant);
         }

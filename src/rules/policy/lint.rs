@@ -86,6 +86,9 @@ codes! {
         "A critical endpoint with `consistency = \"local\"`: two regions may each execute a request, or, with \
          `on_lapse = \"hold\"`, the endpoint is served as `home`";
     CriticalOff = "critical-off", Error, "A critical endpoint with `stage = \"off\"`: it is not protected at all";
+    LocalWithoutRegrant = "local-without-regrant", Error,
+        "A high endpoint with `consistency = \"local\"` and no `on_lapse`: its keys cannot be held, so a failed request \
+         is executed again";
     StrictFailsOpen = "strict-fails-open", Error,
         "`stage = \"strict\"` with `fail = \"open\"`: `strict` never executes a request unprotected, and `open` \
          does";
@@ -205,6 +208,11 @@ pub(crate) fn lint_contract(name: &PolicyName, policy: &Policy) -> Vec<Finding> 
     let found = &mut |code, field, text| findings.push(finding(name, policy, code, field, text));
     let contract = &policy.complete.contract;
     severity(contract, found);
+    if contract.severity == Severity::High && contract.consistency == Consistency::Local && policy.document.on_lapse.is_none() {
+        let text = "local keys cannot be held, so a failed request runs again: write on_lapse = \"regrant\" if that is safe, \
+            or omit consistency";
+        found(Code::LocalWithoutRegrant, "on_lapse", text.to_owned());
+    }
     ownership(policy, found);
     times(contract, found);
     fingerprint(&policy.document, found);

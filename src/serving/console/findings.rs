@@ -64,6 +64,7 @@ fn page_of(kind: &Kind) -> &'static str {
         kinds::REGION_DOWN | kinds::NO_HOME_LEASE | kinds::REGIONS_BEHIND | kinds::CHANGE_PENDING => "regions",
         kinds::POLICY_OVERRIDDEN | kinds::POLICY_UNMATCHED => "policies",
         kinds::KEYS_IN_DOUBT | kinds::WORK_PAUSED | kinds::EVENTS_KEPT | kinds::SAGAS_UNFINISHED => "todo",
+        kinds::OTHER_CALLERS => "endpoints",
         kinds::TOKEN => "audit",
         _ => "nodes",
     }

@@ -22,7 +22,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use sha2::{Digest as _, Sha256};
 
-use super::body::{self, AnyBody};
+use super::body::AnyBody;
 use super::header_filter;
 use super::proxy::{GatewayErrorCode, RequestContext};
 use super::upstream_client::UpstreamClient;
@@ -33,8 +33,6 @@ use crate::base::clock::{Monotonic, monotonic};
 const CACHE_PERIOD: Duration = Duration::from_secs(300);
 /// Time limit of a preflight request. The client waits for its refusal meanwhile.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of addresses that a preflight request is sent to.
-const MAX_TRIES: usize = 2;
 /// Maximum number of cached permissions, about 64 bytes each. When it is exceeded, the cache is cleared.
 const MAX_CACHED: usize = 16_384;
 /// Set by current browsers; `same-origin` for a request to the page's own origin.
@@ -225,27 +223,10 @@ async fn send_preflight(
     context: &RequestContext,
     script: &CrossOriginRequest,
 ) -> PreflightResult {
-    let RequestContext { route, hop, config: view, .. } = context;
-    // The request counts towards the route's limit.
-    let Some(_place) = route.try_enter() else { return PreflightResult::Failed };
     let Ok(method) = HeaderValue::from_str(script.method.as_str()) else { return PreflightResult::Failed };
-    let mut headers = HeaderMap::from_iter([(ORIGIN, script.origin.clone()), (ACCESS_CONTROL_REQUEST_METHOD, method)]);
-    header_filter::prepare_for_upstream(&mut headers, hop, view.settings.forwarded);
-    let mut tried = Vec::new();
-    while tried.len() < MAX_TRIES {
-        let at = route.load_balancer.pick(&tried, monotonic());
-        tried.push(at);
-        let mut request = Request::new(body::empty());
-        (*request.method_mut(), *request.uri_mut()) = (Method::OPTIONS, script.target.clone().into());
-        (*request.version_mut(), *request.headers_mut()) = (hop.upstream_version, headers.clone());
-        let Some(request) = context.to_address(at, request) else { return PreflightResult::Failed };
-        match upstreams.send(request, PREFLIGHT_TIMEOUT).await {
-            Some(Ok(response)) => return read_preflight(&response, script),
-            Some(Err(error)) if error.is_connect() => route.load_balancer.record_connect_failure(at, monotonic()),
-            Some(Err(_)) | None => return PreflightResult::Failed,
-        }
-    }
-    PreflightResult::Failed
+    let headers = HeaderMap::from_iter([(ORIGIN, script.origin.clone()), (ACCESS_CONTROL_REQUEST_METHOD, method)]);
+    let response = context.ask_upstream(upstreams, Method::OPTIONS, &script.target, headers, PREFLIGHT_TIMEOUT).await;
+    response.map_or(PreflightResult::Failed, |response| read_preflight(&response, script))
 }
 
 /// Permits scripts to read the headers of a refusal, such as `Retry-After`. All of them come from the gateway.

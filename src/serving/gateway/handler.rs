@@ -17,10 +17,11 @@ use tokio::sync::watch;
 use tower::{Layer as _, ServiceExt as _};
 
 use super::body::{self, AnyBody, ClientBody};
+use super::caller::Caller;
 use super::config_snapshot::{ConfigSnapshot, CurrentConfig};
 use super::cors::{CrossOriginRequest, PermissionCache};
 use super::header_filter::{self, Hop};
-use super::proxy::{GatewayErrorCode, KEY_HEADERS, Proxy, RequestContext, refusal_response};
+use super::proxy::{GatewayErrorCode, KEY_HEADERS, Proxy, RETRY_AFTER_MS, RequestContext, refusal_response};
 use super::recent_failures::{KeyDigest, RecentFailures};
 use super::tunnel::{self, Tunnels};
 use crate::base::clock::{Monotonic, monotonic};
@@ -125,12 +126,25 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
         request.extensions_mut().insert(certificate);
     }
     let idle = view.settings.body_idle.duration();
-    let request = request.map(|body| ClientBody::new(body, idle));
+    let (mut head, body) = request.into_parts();
+    let is_grpc = grpc::is_grpc(&head.headers);
+    let mut is_caller_unknown = false;
+    if let Some(source) = &context.route.caller {
+        let caller = Box::pin(source.name(upstreams, &context, &head)).await;
+        is_caller_unknown = caller == Caller::Unknown;
+        head.extensions.insert(caller);
+    }
+    let request = Request::from_parts(head, ClientBody::new(body, idle));
     let service = shared.layer.layer(shared.proxy.clone());
     let mut response = match service.oneshot(request).await {
         Ok(response) => response.map(BodyExt::boxed_unsync),
         Err(never) => match never {},
     };
+    if is_caller_unknown && response.extensions().get() == Some(&Verdict::Refused(Refusal::OtherCaller.code())) {
+        // It may be the key's owner with a new token, who must not give up or take a new key.
+        let refusal = Refusal::UpstreamUnreachable { retry_after_ms: RETRY_AFTER_MS };
+        response = refusal_response(&refusal, &view.settings.pages, is_grpc, Disposition::Released);
+    }
     if let Some(script) = script {
         shared.cors_permissions.add_to_response(upstreams, &context, &script, &mut response).await;
     }

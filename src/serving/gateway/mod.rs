@@ -6,15 +6,16 @@
 //! `reload`; `dry_run` (checks settings without a start). Pure functions: `route_table` with `route`,
 //! `default_endpoint` and `load_balancer`, `effective_rules`, `retry_budget`, `header_filter`, `execution_headers`,
 //! `recent_failures`, `warnings`, `after_failure`. `body` has the body types, and `upstream_timer` measures the upstream's time.
-//! `disposition_header` reads what an upstream chooses for a key.
+//! `disposition_header` reads what an upstream chooses for a key, and `caller` names the caller of a request.
 //! `credentials` reads certificates and the access token, also when a route is created; `store_client` uses them.
 //!
-//! Not included: authentication of clients other than by certificate, changes of bodies, and decisions about keys,
-//! which the store makes.
+//! Not included: admission of clients other than by certificate, changes of bodies, and decisions about keys, which the
+//! store makes.
 
 mod admin;
 mod after_failure;
 mod body;
+mod caller;
 mod config_snapshot;
 mod cors;
 mod credentials;
@@ -62,6 +63,7 @@ use tokio::sync::watch as flag;
 use tokio::task::JoinSet;
 
 use self::admin::Admin;
+use self::caller::Caller;
 use self::config_snapshot::CurrentConfig;
 use self::cors::PermissionCache;
 use self::credentials::StoreCredentials;
@@ -382,6 +384,10 @@ fn build_layer(settings: &Settings, client: Client) -> Result<IdempotencyLayer, 
                     tracing::info!(endpoint, verdict, "an observed request would be refused");
                 }
             }
+        })
+        .caller_of(|parts| match parts.extensions.get()? {
+            Caller::Named(name) => Some(name.clone()),
+            Caller::Anonymous | Caller::Unknown => None,
         })
         // The handler adds a `RequestContext` to every request.
         .endpoint_of(|parts| request_context(parts).map(|context| context.endpoint.clone()).unwrap_or_default())

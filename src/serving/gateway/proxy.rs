@@ -12,6 +12,7 @@ use holdfast_client::http::{Disposition, Interruption, ProblemContext, Refusal, 
 use holdfast_client::layer::{Execution, LateResponse, LayerBody, UpstreamRetries};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER};
 use http::request::Parts;
+use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
@@ -38,7 +39,9 @@ const BUFFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Headers that can contain a key.
 pub(super) const KEY_HEADERS: [&str; 2] = ["idempotency-key", "repeatability-request-id"];
 /// When a client may retry if nothing was written, in milliseconds.
-const RETRY_AFTER_MS: u64 = 1_000;
+pub(super) const RETRY_AFTER_MS: u64 = 1_000;
+/// Maximum number of addresses that a request of the gateway's own is sent to.
+const MAX_OWN_TRIES: usize = 2;
 
 /// A validated request with its route and configuration.
 #[derive(Debug)]
@@ -181,6 +184,35 @@ impl RequestContext {
             request.headers_mut().insert(HOST, HeaderValue::try_from(self.hop.host.as_str()).ok()?);
         }
         Some(request)
+    }
+
+    /// Sends a request of the gateway's own, which has no body and no effect. `None` if it gets no response.
+    pub(super) async fn ask_upstream(
+        &self,
+        upstreams: &UpstreamClient,
+        method: Method,
+        target: &PathAndQuery,
+        mut headers: HeaderMap,
+        limit: Duration,
+    ) -> Option<Response<AnyBody>> {
+        let Self { route, hop, config, .. } = self;
+        // The request counts towards the route's limit.
+        let _place = route.try_enter()?;
+        header_filter::prepare_for_upstream(&mut headers, hop, config.settings.forwarded);
+        let mut tried = Vec::new();
+        while tried.len() < MAX_OWN_TRIES {
+            let at = route.load_balancer.pick(&tried, monotonic());
+            tried.push(at);
+            let mut request = Request::new(body::empty());
+            (*request.method_mut(), *request.uri_mut()) = (method.clone(), target.clone().into());
+            (*request.version_mut(), *request.headers_mut()) = (hop.upstream_version, headers.clone());
+            match upstreams.send(self.to_address(at, request)?, limit).await? {
+                Ok(response) => return Some(response),
+                Err(error) if error.is_connect() => route.load_balancer.record_connect_failure(at, monotonic()),
+                Err(_) => return None,
+            }
+        }
+        None
     }
 
     /// Converts the response of an upstream into that for the client. `place` is held until the response is complete.

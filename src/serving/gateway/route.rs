@@ -12,6 +12,7 @@ use http::{Extensions, Method};
 
 use self::header_spelling::HeaderSpelling;
 pub(super) use self::header_spelling::MAX_NAMES;
+use super::caller::CallerSource;
 use super::credentials;
 use super::default_endpoint;
 use super::load_balancer::LoadBalancer;
@@ -31,6 +32,7 @@ pub(super) struct Route {
     /// The name in metrics and logs.
     pub(super) name: String,
     pub(super) keys: RouteKeys,
+    pub(super) caller: Option<Arc<CallerSource>>,
     /// The addresses of its upstream.
     pub(super) load_balancer: LoadBalancer,
     /// For `https://` upstreams. Routes do not share such connections, because their certificates may differ.
@@ -86,6 +88,13 @@ impl Route {
                 has_short_deadlines: AtomicBool::new(false),
             }),
         };
+        let invalid = |why| InvalidSettings(format!("route {} ({}) {why}", number + 1, settings.path));
+        let caller = match (&settings.caller, before) {
+            // The keys of an issuer stay known, also if it does not answer now.
+            (_, Some(before)) if before.settings.caller == settings.caller => before.caller.clone(),
+            (Some(caller), _) => Some(Arc::new(CallerSource::load(caller).map_err(|why| invalid(format!("caller: {why}")))?)),
+            (None, _) => None,
+        };
         let methods = settings.methods.as_deref().unwrap_or_default().join(",");
         let host = settings.host.as_deref().unwrap_or_default();
         let name = format!("{methods} {host}{}", settings.path).trim().to_owned();
@@ -93,8 +102,8 @@ impl Route {
             index: number,
             settings: settings.clone(),
             name: settings.endpoint.clone().unwrap_or(name),
-            keys: RouteKeys::load(settings)
-                .map_err(|why| InvalidSettings(format!("route {} ({}) {why}", number + 1, settings.path)))?,
+            keys: RouteKeys::load(settings).map_err(invalid)?,
+            caller,
             load_balancer,
             tls_client: None,
             state,

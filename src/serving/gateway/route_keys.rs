@@ -120,7 +120,7 @@ fn signed_source(sender: WebhookSender, secret_file: &Path) -> Result<KeySource,
     KeySource::webhook(sender, &secrets).map_err(|why| format!("{}: {why}", secret_file.display()))
 }
 
-fn header_name(text: &str) -> Result<HeaderName, String> {
+pub(super) fn header_name(text: &str) -> Result<HeaderName, String> {
     let name =
         HeaderName::try_from(text).map_err(|_| format!("{text:?} is not a header name: write one such as x-id"))?;
     match header_filter::is_removed_on_arrival(name.as_str()) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use holdfast_client::http::{FailMode, InFlight, OnFailure, Profile, Stage};
 use serde_json::json;
 
+use super::caller::CallerSettings;
 use super::header_filter::Forwarded;
 use super::route_keys::{KeySettings, UpstreamKey, WebhookSettings};
 use super::validation;
@@ -206,6 +207,11 @@ pub struct RouteSettings {
     /// `{ name = "refund", members = ["/order/id"] }`
     pub key: Option<KeySettings>,
 
+    /// [Names the caller](../guides/scopes.md#name-the-caller), so that a retry with renewed credentials gets its response:
+    /// `{ issuer = "https://login.example", audience = "shop" }` for a JWT, `{ login = "/me", member = "/id" }` to ask the
+    /// upstream, or `{ header = "x-user-id" }` behind a proxy that sets it
+    pub caller: Option<CallerSettings>,
+
     /// Header that names the caller, who then has [keys of their own](../guides/scopes.md). A proxy before the
     /// gateway has to set it, and remove the client's
     pub scope_header: Option<String>,
@@ -228,7 +234,8 @@ pub struct RouteSettings {
     pub fail: Option<FailMode>,
 
     /// What happens to a key after a 5xx or 408 of the upstream: `release` if such a request has no effect, or `lapse`
-    /// to treat it as a crash. If omitted, the [severity decides](endings.md)
+    /// to treat it as a crash. If omitted, the [severity decides](endings.md). The severity `critical` and a written `hold`
+    /// overrule `release`
     pub on_failure: Option<OnFailure>,
 
     /// Whether the upstream's work is safe to repeat: after a failure or a timeout a retry runs, flagged. The severity

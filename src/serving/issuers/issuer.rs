@@ -30,7 +30,7 @@ const REFRESH_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct Issuer {
     pub(super) settings: IssuerSettings,
     /// The copy of its keys.
-    file: PathBuf,
+    file: Option<PathBuf>,
     state: watch::Sender<IssuerState>,
     refresh_requested: Notify,
 }
@@ -69,9 +69,9 @@ struct KeySet {
 
 impl Issuer {
     /// An issuer with its stored keys, if there are any.
-    pub(super) fn load(settings: IssuerSettings, data_dir: &Path) -> Self {
-        let file = data_dir.join(format!("issuer-{}.json", settings.name));
-        let stored = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice::<KeySet>(&bytes).ok());
+    pub(super) fn load(settings: IssuerSettings, data_dir: Option<&Path>) -> Self {
+        let file = data_dir.map(|folder| folder.join(format!("issuer-{}.json", settings.name)));
+        let stored = file.as_ref().and_then(|file| serde_json::from_slice::<KeySet>(&fs::read(file).ok()?).ok());
         let keys = stored.filter(|set| set.read_from == key_source(&settings)).map(|set| set.signing_keys(&[]));
         let state = IssuerState { keys: keys.unwrap_or_default(), discovery: None, read_at: None, failure: None };
         Self { settings, file, state: watch::Sender::new(state), refresh_requested: Notify::new() }
@@ -146,11 +146,13 @@ impl Issuer {
         let mut set: KeySet = fetch(tls, &url, bearer.as_deref(), None).await?;
         set.read_from = key_source(&self.settings).to_owned();
         // Stored first, so that a token that was accepted is accepted after a crash too.
-        let (copy, file) = (set.clone(), self.file.clone());
-        // An outdated copy would make a removed key valid again after a restart.
-        let store = move || copy.store(&file).inspect_err(|_| drop(fs::remove_file(&file)));
-        if let Ok(Err(error)) = platform::run_blocking(store).await {
-            tracing::warn!(issuer = self.name(), %error, "cannot store the keys of an issuer");
+        if let Some(file) = self.file.clone() {
+            let copy = set.clone();
+            // An outdated copy would make a removed key valid again after a restart.
+            let store = move || copy.store(&file).inspect_err(|_| drop(fs::remove_file(&file)));
+            if let Ok(Err(error)) = platform::run_blocking(store).await {
+                tracing::warn!(issuer = self.name(), %error, "cannot store the keys of an issuer");
+            }
         }
         self.state.send_modify(|state| state.keys = set.signing_keys(&state.keys));
         Ok(())

@@ -161,7 +161,7 @@ impl SigningKey {
 }
 
 /// The claims of a token, whether or not its signature is valid.
-pub(super) fn unverified_claims(token: &str) -> Result<Value, JwtRefusal> {
+pub(crate) fn unverified_claims(token: &str) -> Result<Value, JwtRefusal> {
     if token.len() > limits::MAX_JWT_BYTES {
         return Err(JwtRefusal::Malformed);
     }

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 pub(crate) use self::client::provider_error;
 pub(crate) use self::code_flow::LoginRequest;
 pub(crate) use self::issuer::Issuer;
-pub(crate) use self::jwt::{VerifiedJwt, is_jwt};
+pub(crate) use self::jwt::{VerifiedJwt, is_jwt, unverified_claims};
 pub(crate) use self::settings::IssuerSettings;
 use crate::base::ids::Digest;
 use crate::base::limits;
@@ -39,8 +39,8 @@ pub(crate) struct Issuers {
 }
 
 impl Issuers {
-    /// Loads the keys that are stored in the data directory, and keeps them current in `tasks`.
-    pub(crate) fn start(settings: &[IssuerSettings], data_dir: &Path, tasks: &mut JoinSet<()>) -> Self {
+    /// Loads the keys that are stored in the data directory, if there is one, and keeps them current in `tasks`.
+    pub(crate) fn start(settings: &[IssuerSettings], data_dir: Option<&Path>, tasks: &mut JoinSet<()>) -> Self {
         let all: Vec<_> = settings.iter().map(|one| Arc::new(Issuer::load(one.clone(), data_dir))).collect();
         for issuer in &all {
             tasks.spawn(Arc::clone(issuer).run().boxed());

@@ -60,6 +60,31 @@ impl IssuerSettings {
             .collect()
     }
 
+    /// The issuer of the tokens that a gateway's callers present.
+    ///
+    /// # Errors
+    /// The first mistake.
+    pub(crate) fn of_callers(
+        url: &str,
+        audience: &str,
+        keys_url: Option<String>,
+        ca_file: Option<PathBuf>,
+    ) -> Result<Self, String> {
+        let entry = IssuerEntry {
+            url: url.to_owned(),
+            audience: audience.to_owned(),
+            keys_url,
+            ca_file,
+            token_file: None,
+            name_claim: default_name_claim(),
+            groups_claim: default_groups_claim(),
+            login: false,
+            client_secret_file: None,
+            scopes: None,
+        };
+        Self::new("callers", entry)
+    }
+
     /// What is probably a mistake. It stops no node, because it may be intended. Blocks.
     #[must_use]
     pub(crate) fn warnings(&self) -> Vec<String> {

@@ -160,7 +160,8 @@ fn an_endpoint_becomes_local_and_back_with_everything_replicated() -> anyhow::Re
     run_scenario_with(Severity::High, THREE, None, async |regions| {
         let (api, eu, us) = (regions.world.api(1)?, regions.at(1)?, regions.at(2)?);
         let policy = |consistency| {
-            format!("[policy.all]\nendpoints = [\"*\"]\nseverity = \"high\"\nconsistency = \"{consistency}\"\n")
+            let on_lapse = if consistency == "local" { "on_lapse = 'regrant'" } else { "" };
+            format!("[policy.all]\nendpoints = ['*']\nseverity = 'high'\nconsistency = '{consistency}'\n{on_lapse}")
         };
         for round in 0..3 {
             let key = regions.minted(1, "eu").await?;

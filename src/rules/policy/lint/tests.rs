@@ -21,6 +21,7 @@ const PLANTED: &[(Code, &str, &str)] = &[
     (Code::CriticalFailsOpen, CRITICAL, "fail = \"open\""),
     (Code::CriticalLocal, CRITICAL, "consistency = \"local\""),
     (Code::CriticalOff, "[policy.a]\nendpoints = [\"a\"]\nseverity = \"critical\"\n", "stage = \"off\""),
+    (Code::LocalWithoutRegrant, HIGH, "consistency = \"local\""),
     (Code::StrictFailsOpen, HIGH, "stage = \"strict\"\nfail = \"open\""),
     (Code::RetentionBelowRetryWindow, HIGH, "retry_window = \"4d\""),
     (Code::RetentionBelowLease, HIGH, "lease = \"1h\"\nretention = \"30m\""),

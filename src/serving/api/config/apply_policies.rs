@@ -38,14 +38,19 @@ pub(in crate::serving::api) async fn apply(
     let sources: Vec<PolicySource> =
         sources.into_iter().map(|source| PolicySource { name: source.name, text: source.text }).collect();
     let now_unix_ms = clock::wall_unix_ms();
-    let (mut sources, policies) = on_blocking_thread(move || {
-        let policies = summaries(&parse_policies(&sources, now_unix_ms)?);
-        Ok((sources, policies))
+    let (mut sources, policies, ignores_fields) = on_blocking_thread(move || {
+        let set = parse_policies(&sources, now_unix_ms)?;
+        let ignores_fields = set.policies().values().any(|policy| policy.document.caller_ignores.is_some());
+        Ok((sources, summaries(&set), ignores_fields))
     })
     .await?;
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
     let (config, unnamed) = (region.cluster_config(), region.config().unnamed_severity());
+    if ignores_fields && !config.version.has_owner_fields() {
+        let text = "caller_ignores needs version 18 of the cluster: finish the upgrade with `holdfast ctl upgrade finish`";
+        return Err(invalid_request(InvalidInput::Policies(text.to_owned())));
+    }
     // If the files were compared with another revision, the proposal is refused for that reason.
     if config.revision() == expected_revision {
         let removed: Vec<PolicyName> =

@@ -188,6 +188,10 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         ),
         ("Cause", html! { @if !record.cause.is_empty() { (user(&record.cause)) (explained(&record.cause)) } }),
         (
+            "Other caller",
+            html! { @if !record.other_caller.is_empty() { "A request was refused: " (user(&record.other_caller)) "." } },
+        ),
+        (
             "Last grant",
             html! { "attempt " (record.attempt) ", fencing token " code { (fencing(record.fencing)) } ", lease " (duration(record.lease_ms.into())) },
         ),

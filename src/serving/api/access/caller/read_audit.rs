@@ -153,7 +153,7 @@ mod tests {
         let router = Router::new(Arc::clone(&node.region), Arc::clone(&node.peers));
         node.region.shutdown().await;
         let is_served = async |mode: AuthMode, identity: Identity, kind: ReadKind| {
-            let issuers = crate::serving::issuers::Issuers::start(&[], "".as_ref(), &mut tokio::task::JoinSet::new());
+            let issuers = crate::serving::issuers::Issuers::start(&[], None, &mut tokio::task::JoinSet::new());
             let caller = Caller::new(Gate::new(router.clone(), mode, issuers).unwrap(), identity, None);
             caller.audit_read(&router, kind, "key acme/a").await.is_ok()
         };
