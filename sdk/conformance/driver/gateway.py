@@ -32,6 +32,8 @@ def settings(port: int, nodes: list[str], upstream_port: int, mounts: dict[str, 
         route |= {"endpoint_by_path": "endpoint" not in options}
         route |= {option: options[option] for option in (*_ROUTE_OPTIONS, *_ROUTE_FLAGS) if option in options}
         route |= {option: f"{options[f'{option}_ms']}ms" for option in _ROUTE_DURATIONS if f"{option}_ms" in options}
+        if "caller_header" in options:
+            route["caller"] = {"header": options["caller_header"]}
         webhook = options.get("webhook", {})
         if "receiver" in webhook:
             route["webhook"] = webhook

@@ -4,6 +4,7 @@ import base64
 import json
 import secrets
 from collections.abc import Callable
+from dataclasses import replace
 
 from .bug import Bug
 from .values import Object
@@ -15,9 +16,8 @@ _SUCCESS: dict[str, Object] = {
     "release": {"outcome": "released"},
     "checkpoint": {"outcome": "checkpointed"},
     "keep": {"kept": True, "acknowledge": False},
-    "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 4_000_000_000_000},
+    "end": {"outcome": "stored", "outcome_unknown": False, "expires_at_unix_ms": 4_000_000_000_000},
 }
-_SHORTEST_LEASE_MS = 50
 _ENDLESS: Object = {"start_within_ms": 60_000, "finish_within_ms": 60_000, "lease_ms": 60_000}
 
 
@@ -87,7 +87,23 @@ def _outcome(does: str, actual: str, **instead: object) -> Bug:
 
 def _stored(does: str, change: Callable[[Object], object]) -> Bug:
     """The store gets another envelope."""
-    return _call(does, "complete", lambda call: change(call["envelope"]))
+    return _call(does, "end", lambda call: "response" in call and change(call["response"]))
+
+
+def _ended(does: str, **facts: object) -> Bug:
+    """The store gets other facts about each ending. A fact that is `None` is omitted."""
+
+    def change(call: Object) -> None:
+        call.update(facts)
+        for name in (name for name, value in facts.items() if value is None):
+            del call[name]
+
+    return _call(does, "end", change)
+
+
+def _sender(does: str, change: Callable[[Object], object]) -> Bug:
+    """The store gets another sender with each Reserve."""
+    return _call(does, "reserve", lambda call: change(call["sender"]))
 
 
 def _saga_state(checkpoint: Object | None, change: Callable[[Object], object]) -> None:
@@ -102,36 +118,15 @@ def _saga_writes(does: str, change: Callable[[Object], object]) -> Bug:
     return _call(does, "checkpoint", lambda call: _saga_state(call["checkpoint"], change))
 
 
-def _released_instead(name: str, call: Object) -> tuple[str, None] | None:
-    if name != "complete":
-        return None
-    del call["envelope"]
-    call.pop("retention_ms", None)
-    return "release", None
-
-
 def _forgets(does: str) -> Bug:
-    """The key is released in place of storing the outcome."""
-
-    def reply(name: str, body: Object) -> None:
-        if name == "release":
-            body.update(_SUCCESS["complete"])
-
-    return Bug(does, call=_released_instead, reply=reply)
+    """The key is released, and its outcome seems to be stored."""
+    return replace(_ended(does, disposition="released"), reply=lambda name, r: name == "end" and r.update(_SUCCESS[name]))
 
 
-def _stores_failures(does: str, status: int) -> Bug:
-    """An outcome is stored in place of ending the lease."""
-
-    def call(name: str, body: Object) -> tuple[str, None] | None:
-        if name != "extend" or body["lease_ms"] > _SHORTEST_LEASE_MS:
-            return None
-        del body["lease_ms"]
-        body.pop("cause", None)
-        body["envelope"] = {"status": status, "headers": [], "body_base64": ""}
-        return "complete", None
-
-    return Bug(does, call=call)
+def _stores(does: str, status: int) -> Bug:
+    """A response with this status is stored, whatever has happened."""
+    response = {"status": status, "headers": [], "body_base64": ""}
+    return _ended(does, disposition="stored", response=response, interruption=None, exception=None)
 
 
 def _as_text(envelope: Object) -> None:
@@ -230,13 +225,13 @@ _NEVER_WAITS = _call("does not wait for a running attempt", "reserve", lambda ca
 
 BUGS: dict[str, Bug] = {
     "no-settings-failure": _forgets("releases the key after a 5xx"),
-    "no-settings-exception": _stored("does not mark a stored failure", _without_header("holdfast-outcome")),
+    "no-settings-exception": _stores("does not report an exception", 500),
     "no-settings-no-response": _forgets("releases the key after an exception"),
     "no-settings-timeout": _REPEATS,
     "no-settings-crash": _REPEATS,
     "no-settings-saga": _reply("starts a saga again", "reserve", lambda reply: reply.pop("checkpoint", None)),
     "no-settings-provider": _forgets("releases the key after every 429"),
-    "no-settings-other-caller": _call("names no caller", "reserve", lambda call: call.pop("caller", None)),
+    "no-settings-other-caller": _call("reports no sender", "reserve", lambda call: call.pop("sender", None)),
     "no-settings-same-caller": Bug("takes every cookie for a credential", request=_with_analytics),
     "no-settings-secrets": _call("sends an API key to the store", "reserve", _with_secret),
     "no-settings-methods": _header("ignores the key of a PUT", "idempotency-key", lambda _: None),
@@ -247,8 +242,8 @@ BUGS: dict[str, Bug] = {
         "takes a fresh token for the old one", "authorization", lambda _: "Bearer old"
     ),
     "no-settings-anonymous": _header("takes any header for a credential", "authorization", lambda sent: sent or "-"),
-    "no-settings-retry-after": _contract("stores a 429 with Retry-After", statuses=[201, 429]),
-    "no-settings-corrected": _call("forgets a refusal", "release", lambda call: call.pop("refusal", None)),
+    "no-settings-retry-after": _ended("does not report Retry-After", other_headers=None, statuses=[201, 429]),
+    "no-settings-corrected": _forgets("forgets a refusal"),
     "shared-keys": _mount("ignores shared_keys", "plain"),
     "replay": _forgets("releases the key after a success"),
     "other-methods": _request("protects every method", method="POST"),
@@ -265,7 +260,7 @@ BUGS: dict[str, Bug] = {
     "long-request": _stored("compares only the beginning", _without_header("holdfast-request-sha256")),
     "long-encoded-request": _call("hides that a request is partial", "reserve", lambda c: c["request"].pop("partial")),
     "broken-request": Bug("executes the part of a body that arrived", request=_cut_short),
-    "broken-upload": _stores_failures("stores the 400 for a body that broke", 400),
+    "broken-upload": _stores("stores the 400 for a body that broke", 400),
     "slow-request": _mount("ignores the time limit of requests", "plain"),
     "memory": _mount("ignores the memory limit", "plain"),
     "eviction": _mount("lets a slow request keep its memory", "plain"),
@@ -273,10 +268,8 @@ BUGS: dict[str, Bug] = {
     "wait": _NEVER_WAITS,
     "in-progress": _mount("ignores in_flight", "impatient"),
     "lease-extended": _skipped("does not extend the lease", "extend"),
-    "work-limit": _reply(
-        "answers a late attempt with its own response", "complete", lambda r: r.update(recorded="answer")
-    ),
-    "hang-up": _skipped("records nothing once the caller has gone", "complete"),
+    "work-limit": _reply("answers a late attempt with its own response", "end", lambda r: r.update(_SUCCESS["end"])),
+    "hang-up": _skipped("records nothing once the caller has gone", "end"),
     "handler-throws": LOSES_THE_DUPLICATE_FLAG,
     "repeatable": _mount("ignores repeatable", "plain"),
     "checkpoint": _reply("loses the earlier checkpoint", "reserve", lambda reply: reply.pop("checkpoint", None)),
@@ -284,22 +277,20 @@ BUGS: dict[str, Bug] = {
     "fate": _forgets("goes by the status alone"),
     "not-comparable": _reply("takes the refusal for a misconfiguration", "reserve", lambda r: r.update(code="other")),
     "shared-responses": _answered("replays headers that are never stored", "x-request-id", "old"),
-    "added-headers": _reply(
-        "takes milliseconds for seconds", "complete", lambda r: r.update(expires_at_unix_ms=10**12)
-    ),
-    "stored-statuses": _contract("stores only 2xx", statuses=list(range(200, 300))),
-    "released-statuses": _contract("stores every 4xx", statuses=list(range(200, 500))),
+    "added-headers": _reply("takes milliseconds for seconds", "end", lambda r: r.update(expires_at_unix_ms=10**12)),
+    "stored-statuses": _ended("stores only 2xx", statuses=list(range(200, 300))),
+    "released-statuses": _ended("stores every 4xx", statuses=list(range(200, 500))),
     "redirect-repeated": _stored("stores a redirect without its address", _without_header("location")),
     "failure-flagged": _mount("takes a 5xx for proof that nothing ran", "releasing"),
-    "grpc-web-failure": _stores_failures("takes the 200 for a success", 200),
-    "grpc-web-held": _mount("releases after a failed call under hold", "releasing"),
+    "grpc-web-failure": _stores("takes the 200 for a success", 200),
+    "grpc-web-held": _ended("releases after a failed call under hold", disposition="released"),
     "grpc-web-replay": _stored("does not store grpc-status", _without_header("grpc-status")),
-    "grpc-web-released": _skipped("keeps the key of a call that may come again", "release"),
+    "grpc-web-released": _stores("keeps the key of a call that may come again", 200),
     "failure-repeated": _outcome("lets every failed attempt lapse", "granted", attempt=1),
     "failure-released": _mount("ignores on_failure = release", "plain"),
-    "failure-lapses": _mount("releases after a 5xx under hold", "releasing"),
+    "failure-lapses": _ended("releases after a 5xx under hold", disposition="released"),
     "failure-option": _mount("ignores on_failure", "plain"),
-    "chosen-statuses": _reply("ignores the policy's statuses", "contract", lambda reply: reply.pop("statuses", None)),
+    "chosen-statuses": _ended("overrules the policy's statuses", statuses=list(range(200, 500))),
     "stored-headers": _stored("stores only well-known headers", _without_header("operation-location")),
     "unstored-headers": _stored("stores traces", lambda stored: stored["headers"].append(["x-request-id", "7"])),
     "credential-headers": _contract("stores a token", headers=["*", "x-auth-token"]),
@@ -345,7 +336,7 @@ BUGS: dict[str, Bug] = {
     "fail-closed": _contract("always fails open", fail="open"),
     "fail-open": _contract("always fails closed", fail="closed"),
     "contract-unknown": _request("takes the contract of another endpoint", target="/plain/medium"),
-    "unrecorded": _skipped("gives up on an outcome after one failure", "complete"),
+    "unrecorded": _skipped("gives up on an outcome after one failure", "end"),
     "overload": _as_unused("executes a key that is in use", ("in_use",)),
     "overload-webhook": _as_unused("executes an event that was handled", ("replay", "mismatch", "in_use")),
     "credentials-refused": Bug("takes refused credentials for an outage", faults={"store-refuses": "store-down"}),
@@ -369,7 +360,7 @@ BUGS: dict[str, Bug] = {
     "saga-stale": Bug("ignores its lease and a stale token", reply=_never_stale),
     "saga-recovered": _reply("recovers nothing", "keys", lambda reply: reply.update(keys=[])),
     "saga-of-others": Bug("claims every unfinished key", reply=_as_own_saga),
-    "client-retries": _contract("stores 5xx", statuses=[201, 503]),
+    "client-retries": _ended("stores 5xx", statuses=[201, 503]),
     "client-hangs-up": _forgets("releases the key of a caller that has gone"),
     "client-gzip-inside": _DROPS_THE_ENCODING,
     "client-gzip-outside": _stored(
@@ -388,7 +379,7 @@ BUGS: dict[str, Bug] = {
     "key-form-invalid": _mount("takes an unreadable form for one without a key", "plain"),
     "scopes": _header("has one scope for all callers", "conformance-caller", lambda _: "a"),
     "scope-missing": _header("falls back to a shared scope", "conformance-caller", lambda name: name or "anonymous"),
-    "webhook": _call("keeps an id for the policy's retention", "complete", lambda call: call.pop("retention_ms", None)),
+    "webhook": _ended("keeps an id for the policy's retention", retention_ms=None),
     "webhook-forged": _request("does not verify the body", body=b"[1]"),
     "webhook-receivers": _mount("gives all receivers one name", "billing"),
     "webhook-one-receiver": Bug("gives each host name its own keys", request=_id_with_host),
@@ -399,10 +390,10 @@ BUGS: dict[str, Bug] = {
     "endings-of-requests": _call(
         "does not keep the lease after an exception", "reserve", lambda call: call.update(lease_ms=300)
     ),
-    "endings-of-webhooks": _skipped("waits for the lease after a 4xx", "extend"),
+    "endings-of-webhooks": _ended("takes a delivery for a request", kind=None),
     "cause-status": _call("sends no correlation id", "reserve", lambda call: call.pop("correlation_id", None)),
-    "cause-exception": _call("sends the message", "extend", lambda call: call.update(cause="exception Error: card 4")),
-    "cause-disconnect": _call("ends the lease with its cause", "extend", lambda call: call.update(lease_ms=50)),
+    "cause-exception": _ended("sends the message", exception="Error: card 4"),
+    "cause-disconnect": _ended("ends the lease with its cause", lease_ms=50),
     "cause-timeout": _call("sends no cause", "extend", lambda call: call.pop("cause", None)),
     "endings-of-jobs": _forgets("releases the key of a job that has returned"),
     "job-repeated": LOSES_THE_DUPLICATE_FLAG,
@@ -412,8 +403,8 @@ BUGS: dict[str, Bug] = {
     "webhook-kept-later": _skipped("keeps only the deliveries that it has executed", "keep"),
     "webhook-not-kept": _call(
         "sends each delivery to the store",
-        "complete",
-        lambda call: call["envelope"]["headers"].append(["x-github-event", f"{call['key']}-event"]),
+        "end",
+        lambda call: call["response"]["headers"].append(["x-github-event", f"{call['key']}-event"]),
     ),
     "webhook-kept-forgery": _call(
         "takes every delivery for a signed one", "keep", lambda call: call["reserve"].update(kind="signed_webhook")
@@ -427,6 +418,13 @@ BUGS: dict[str, Bug] = {
     "never-paused": _call(
         "takes a request for a job", "reserve", lambda call: call.update(kind="job", worker="0" * 16)
     ),
-    "handler-not-now": _skipped("holds the key after `NotNow`", "release"),
-    "handler-released": _skipped("overrules the disposition after an exception", "release"),
+    "handler-not-now": _ended("holds the key after `NotNow`", disposition=None),
+    "handler-released": _ended("overrules the disposition after an exception", disposition=None),
+    "no-settings-declined": _stored("takes every 402 for a challenge", lambda r: r.update(status=401)),
+    "no-settings-proxy": _ended("takes a proxy's Retry-After for the service's", disposition="released"),
+    "named-caller": _sender("does not name the caller", lambda sender: sender.pop("caller", None)),
+    "anonymous-callers": _sender("names anonymous callers", lambda sender: sender.setdefault("caller", "0" * 16)),
+    "refusal-explained": _sender("reports no names", lambda sender: sender.update(fields=[])),
+    "policy-wins": _ended("states that nothing was done", disposition="released"),
+    "skipped-status": _ended("has a list of its own", statuses=[201, 429]),
 }

@@ -38,6 +38,7 @@ pub(crate) struct MountOptions {
     #[serde(alias = "webhook")]
     key: Option<KeyOptions>,
     scope_header: Option<String>,
+    caller_header: Option<String>,
     #[serde(default)]
     repeatable: bool,
     #[serde(default)]
@@ -113,6 +114,9 @@ impl MountOptions {
         builder = set(builder, self.methods.as_ref().map(parse_all).transpose()?, Builder::methods);
         if let Some(name) = self.scope_header.clone() {
             builder = builder.scope_of(move |parts| Some(parts.headers.get(&name)?.to_str().ok()?.to_owned()));
+        }
+        if let Some(name) = self.caller_header.clone() {
+            builder = builder.caller_of(move |parts| Some(parts.headers.get(&name)?.to_str().ok()?.to_owned()));
         }
         builder = set(builder, self.pages.clone(), Builder::pages);
         Ok(set(builder, self.challenge.as_deref().map(str::parse).transpose()?, Builder::challenge))
