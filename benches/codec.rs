@@ -101,6 +101,8 @@ fn tokens(criterion: &mut Criterion) {
         endpoint: subject::endpoint(),
         policy_revision: 0,
         nonce: subject::nonce(),
+        after_failure: holdfast::rules::ending::AfterFailure::Held,
+        is_crowded: false,
     };
     let [key] = &keys;
     let text = token::mint(key, &claims);

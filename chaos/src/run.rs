@@ -37,9 +37,8 @@ const API_CLIENTS: u64 = 4;
 const RESPONSES_DEADLINE: Duration = Duration::from_secs(240);
 /// Timeout of one query to a node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Policies for the endpoints of the payments workload.
-const POLICIES: &str = "[policy.payments]\nendpoints = [\"POST /payments\"]\nseverity = \"critical\"\n\n\
-                        [policy.mails]\nendpoints = [\"POST /mails\"]\nseverity = \"medium\"\nretention = \"7d\"\n\n\
+/// Policies for the endpoints of the payments workload. Payments have none, so they run with the defaults.
+const POLICIES: &str = "[policy.mails]\nendpoints = [\"POST /mails\"]\nseverity = \"medium\"\nretention = \"7d\"\n\n\
                         [policy.pushes]\nendpoints = [\"POST /pushes\"]\nseverity = \"low\"\nretention = \"7d\"\n";
 /// Limit of new keys a second for the tenant that abusers use.
 const ABUSE_LIMIT: u64 = 20;

@@ -61,7 +61,7 @@ pub struct Workload {
     target: watch::Receiver<Target>,
     ended: watch::Receiver<bool>,
     on_lapse: OnLapse,
-    /// Whether each Reserve says `repeatable`.
+    /// Whether each Reserve says `repeatable`. A workload that expects held keys sets no option.
     pub(crate) is_repeatable: AtomicBool,
     /// The nodes are in several regions, each with log positions of its own.
     has_several_regions: bool,
@@ -105,7 +105,7 @@ impl Workload {
             target,
             ended: over,
             on_lapse,
-            is_repeatable: true.into(),
+            is_repeatable: (on_lapse == OnLapse::Regrant).into(),
             has_several_regions: is_apart,
             seed,
             history: Mutex::default(),

@@ -45,7 +45,7 @@ impl RunningWorkload {
 
     /// Like [`RunningWorkload::start`], with `many` clients.
     pub fn start_clients(cluster: &Cluster, on_lapse: OnLapse, seed: u64, many: u64) -> Self {
-        Self::spawn(cluster, on_lapse, seed, many, true)
+        Self::spawn(cluster, on_lapse, seed, many, on_lapse == OnLapse::Regrant)
     }
 
     /// Starts clients for nodes before 0.10.0, which refuse `repeatable` in JSON. The cluster needs a policy with `regrant`.

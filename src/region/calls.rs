@@ -7,9 +7,7 @@ use bytes::Bytes;
 use holdfast_client::http::{Quota, is_outcome_mark};
 
 use crate::base::clock::Monotonic;
-use crate::base::ids::{
-    EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey,
-};
+use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey};
 use crate::base::time::LogTime;
 use crate::rules::caller::{Caller, Judgement};
 use crate::rules::reservation::record::{Checkpoint, HistoryEvent, Record, RecordState};

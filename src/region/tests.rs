@@ -155,7 +155,13 @@ async fn a_comparison_grants_a_key_only_while_it_is_bound_to_a_request() {
 async fn a_single_node_serves_and_returns_its_position() {
     let node = Fixture::sole_voter().await;
     let placed = node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
-    let call = CompleteCall { key: key("a"), token: token(&placed.outcome), envelope: envelope(), retention_ms: None };
+    let call = CompleteCall {
+        key: key("a"),
+        token: token(&placed.outcome),
+        envelope: envelope(),
+        retention_ms: None,
+        claims: None,
+    };
     let completed = node.region.keys().complete(&call, test_deadline()).await.unwrap();
     assert!(completed.location.position > placed.location.position);
     assert_eq!(completed.location.leader, Some(1));
@@ -176,7 +182,7 @@ async fn a_grant_that_an_earlier_holder_has_overtaken_is_answered_with_the_outco
     let grant = GrantCall { key: key("a"), token: first.clone() };
     node.region.keys().release(&ReleaseCall(grant), test_deadline()).await.unwrap();
     let second = ReserveCall { nonce: Some(Nonce::parse(b"n2").unwrap()), ..reserve("a") };
-    let outcome = CompleteCall { key: key("a"), token: first, envelope: envelope(), retention_ms: None };
+    let outcome = CompleteCall { key: key("a"), token: first, envelope: envelope(), retention_ms: None, claims: None };
     let (answered, completed) = tokio::join!(
         node.region.keys().reserve(&second, test_deadline()),
         node.region.keys().complete(&outcome, test_deadline())
@@ -363,7 +369,7 @@ async fn what_keys_take_up_is_counted_as_it_would_be_from_the_records() {
         let placed = node.region.keys().reserve(&reserve(name), test_deadline()).await.unwrap();
         if name != "c" {
             let token = token(&placed.outcome);
-            let call = CompleteCall { key: key(name), token, envelope: envelope(), retention_ms: None };
+            let call = CompleteCall { key: key(name), token, envelope: envelope(), retention_ms: None, claims: None };
             node.region.keys().complete(&call, test_deadline()).await.unwrap();
         }
     }
@@ -385,7 +391,7 @@ async fn a_response_of_two_attempts_is_stored_and_counted_once() {
     let response = Envelope { body: vec![7; 10_000].into(), ..envelope() };
     let bytes = || first(&node).group.usages(|usages| usages.of_tenant(&key("a").tenant).bytes);
     for token in [second_token, first_token] {
-        let call = CompleteCall { key: key("a"), token, envelope: response.clone(), retention_ms: None };
+        let call = CompleteCall { key: key("a"), token, envelope: response.clone(), retention_ms: None, claims: None };
         node.region.keys().complete(&call, test_deadline()).await.unwrap();
     }
     assert!((10_000..12_000).contains(&bytes()), "{}", bytes());

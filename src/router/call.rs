@@ -141,7 +141,8 @@ fn sender_of(call: &ReserveCall) -> Option<&Sender> {
 }
 
 fn sender(sender: &Sender) -> v1::Sender {
-    let field = |Field { name, digest }: &Field| v1::SenderField { name: name.clone(), digest: Bytes::from_owner(*digest) };
+    let field =
+        |Field { name, digest }: &Field| v1::SenderField { name: name.clone(), digest: Bytes::from_owner(*digest) };
     v1::Sender {
         host: Bytes::copy_from_slice(&sender.host),
         fields: sender.fields.iter().map(field).collect(),
@@ -165,7 +166,10 @@ fn reserve_request(call: &ReserveCall) -> v1::ReserveRequest {
         lease_ms: call.lease_ms,
         wait_ms: Some(wait_ms),
         seen: call.seen_position,
-        caller: known_owner(call).and_then(Owner::joint_digest).map(|digest| Bytes::from_owner(digest.0)).unwrap_or_default(),
+        caller: known_owner(call)
+            .and_then(Owner::joint_digest)
+            .map(|digest| Bytes::from_owner(digest.0))
+            .unwrap_or_default(),
         sender: sender_of(call).map(|known| Box::new(sender(known))),
         shared: call.is_shared,
         repeatable: call.is_repeatable,

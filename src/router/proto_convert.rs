@@ -27,8 +27,12 @@ pub(super) fn reserve_response(located: Located<ReserveOutcome>) -> v1::ReserveR
         ReserveOutcome::Granted(grant) => Outcome::Granted(granted(*grant)),
         ReserveOutcome::Replay(stored) => Outcome::Replay(replay(*stored)),
         ReserveOutcome::Mismatch => Outcome::Mismatch(v1::Mismatch {}),
-        ReserveOutcome::OtherCaller { advice } => Outcome::OtherCaller(v1::OtherCaller { advice, digest_fields: Vec::new() }),
-        ReserveOutcome::NeedsDigest(digest_fields) => Outcome::OtherCaller(v1::OtherCaller { advice: String::new(), digest_fields }),
+        ReserveOutcome::OtherCaller { advice } => {
+            Outcome::OtherCaller(v1::OtherCaller { advice, digest_fields: Vec::new() })
+        }
+        ReserveOutcome::NeedsDigest(digest_fields) => {
+            Outcome::OtherCaller(v1::OtherCaller { advice: String::new(), digest_fields })
+        }
         ReserveOutcome::InProgress { retry_after } => {
             Outcome::InProgress(v1::InProgress { retry_after_ms: millis(retry_after) })
         }

@@ -412,6 +412,7 @@ fn every_file_is_read() {
         "record-v1-elsewhere.hex",
         "record-v1-later.hex",
         "record-v1-minimal.hex",
+        "record-v1-owner-parts.hex",
         "record-v1-owner.hex",
         "record-v1-presumed.hex",
         "record-v1-registered.hex",

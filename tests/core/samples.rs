@@ -300,6 +300,8 @@ pub(crate) fn full_claims() -> Claims {
         endpoint: endpoint(),
         policy_revision: 7,
         nonce: Some(nonce(0x01)),
+        after_failure: holdfast::rules::ending::AfterFailure::Held,
+        is_crowded: false,
     }
 }
 

@@ -136,7 +136,7 @@ pub(crate) fn envelope(name: &str) -> Digest {
 pub(crate) fn fingerprint(name: &str) -> Fingerprint {
     if let Some((request, owner)) = name.split_once('~') {
         let owner = format!("{owner:16}").into_bytes().try_into().expect("an owner's name has up to 16 bytes");
-        return Fingerprint { owner: Some(holdfast::base::ids::CallerDigest(owner)), ..fingerprint(request) };
+        return Fingerprint { owner: Some(holdfast::base::ids::CallerDigest(owner).into()), ..fingerprint(request) };
     }
     let number = |text: &str| text.parse::<u32>().expect("a number");
     let (version, selection) = match name.split_once('@').map(|(_, method)| method) {

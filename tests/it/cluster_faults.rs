@@ -28,11 +28,7 @@ const RESENT: &[&str] = &["granted again for the same nonce", "completed again"]
 async fn survives(faults: &[NodeFault], rounds: u32, on_lapse: OnLapse, seed: u64) -> anyhow::Result<()> {
     let seed = harness::seed(seed)?;
     let rounds = harness::number("CLUSTER_ROUNDS", rounds)?;
-    let founding = match on_lapse {
-        OnLapse::Regrant => ClusterConfig::default(),
-        OnLapse::Hold => ClusterConfig::default().flag("--severity", "critical"),
-    };
-    cluster::with_cluster(founding, async |cluster| {
+    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
         let work = RunningWorkload::start(cluster, on_lapse, seed);
         NodeNemesis::new(seed).inject_all(cluster, faults, rounds).await?;
         let kinds = work.check(cluster, seed).await?;

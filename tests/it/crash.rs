@@ -59,10 +59,7 @@ async fn kill_again_and_again(kills: u32, on_lapse: OnLapse) -> anyhow::Result<(
     let seed = harness::seed(20_251_124)?;
     let mut random = SeededRng::new(seed);
     let place = TestFolder::new()?;
-    let start = match on_lapse {
-        OnLapse::Regrant => place.start(),
-        OnLapse::Hold => place.start().critical(),
-    };
+    let start = place.start();
     let (target, seen) = watch::channel(Target::new());
     let (end, over) = watch::channel(false);
     let workload = Workload::new(seed, on_lapse, seen, over, false);

@@ -15,7 +15,7 @@ pub type Order = u64;
 /// Kinds of orders, by how bad a second execution is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OrderKind {
-    /// Severity critical: must never be executed twice. With a flagged grant, its service first checks what was
+    /// No policy and no option: must never be executed twice. With a flagged grant, its service first checks what was
     /// executed.
     Payment,
     /// Severity medium: may be executed twice if the grant is flagged, which its service ignores. A region that is cut

@@ -319,7 +319,9 @@ impl Client {
                     None
                 };
                 let sender = if let Call::Reserve(request) = call { request.sender } else { None };
-                Outcome::Granted(self.grant(GrantId { tenant, key, token, partition, lost }, granted, sent)?.of_sender(sender))
+                Outcome::Granted(
+                    self.grant(GrantId { tenant, key, token, partition, lost }, granted, sent)?.of_sender(sender),
+                )
             }
             Wire::Replay(replay) => Outcome::Replay(Replay::from_message(replay).ok_or_else(unknown)?),
             Wire::Mismatch(_) => Outcome::Mismatch,

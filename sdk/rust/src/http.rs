@@ -53,7 +53,8 @@ pub use self::storable::{ALL_HEADERS, NEVER_STORED, is_credential, is_never_stor
 #[cfg(feature = "tower")]
 pub(crate) use self::stored_response::is_unknown_outcome;
 pub use self::stored_response::{
-    OUTCOME_MARK, REQUEST_SHA256, Response, Stored, TRAILER_PREFIX, Unavailable, decode_envelope, encode_outcome, encode_response, is_outcome_mark,
+    OUTCOME_MARK, REQUEST_SHA256, Response, Stored, TRAILER_PREFIX, Unavailable, decode_envelope, encode_outcome,
+    encode_response, is_outcome_mark,
 };
 pub use self::webhook::WebhookSender;
 

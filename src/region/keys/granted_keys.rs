@@ -331,7 +331,8 @@ impl KeyService {
             KeyReply::Claimed(grant) => {
                 let times = CallTimes { received: call.received, led_at, until };
                 let left = served.revalidate(&call.key, &known.tokens, &grant, times).await?;
-                let granted = self.issue_grant(&call.key, *grant, (call.nonce.as_ref(), AfterFailure::Held), left, &served)?;
+                let granted =
+                    self.issue_grant(&call.key, *grant, (call.nonce.as_ref(), AfterFailure::Held), left, &served)?;
                 ClaimOutcome::Claimed(Box::new(granted))
             }
             KeyReply::NotClaimable(state) => {

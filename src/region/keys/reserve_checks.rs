@@ -199,8 +199,10 @@ impl KeyService {
             (true, AfterFailure::Stored) => AfterFailure::Stored,
             (true, AfterFailure::Held | AfterFailure::Repeated) => AfterFailure::Held,
         };
-        let token =
-            self.tokens.sign(key, &grant, (nonce, after_failure), &location).ok_or_else(|| unexpected_reply(&"no cluster key"))?;
+        let token = self
+            .tokens
+            .sign(key, &grant, (nonce, after_failure), &location)
+            .ok_or_else(|| unexpected_reply(&"no cluster key"))?;
         let in_ms = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
         Ok(ClientGrant {
             token,
@@ -291,7 +293,8 @@ impl LeaderCall<'_> {
             KeyReply::Granted(grant) => {
                 let left = self.revalidate(&call.key, known, &grant, times).await?;
                 self.revalidate_scope(call, &terms.policy, &grant).await?;
-                let granted = service.issue_grant(&call.key, *grant, (call.nonce.as_ref(), terms.after_failure), left, self)?;
+                let granted =
+                    service.issue_grant(&call.key, *grant, (call.nonce.as_ref(), terms.after_failure), left, self)?;
                 ReserveOutcome::Granted(Box::new(granted))
             }
             KeyReply::Replay(answer) => {

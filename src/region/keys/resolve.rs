@@ -96,7 +96,9 @@ impl KeyService {
         let stale = Ok(ResolveOutcome::StaleToken(record.state()));
         let token = record.deciding_attempt().map(|attempt| attempt.token);
         let stored = record.answer.map(|answer| partition.envelope(key, &answer)).transpose()?.flatten();
-        if record.revision_beside(stored.map(|envelope| envelope.status)) != Some(revision) || token != Some(call.fencing) {
+        if record.revision_beside(stored.map(|envelope| envelope.status)) != Some(revision)
+            || token != Some(call.fencing)
+        {
             return stale;
         }
         if let Some(merged) = partition.merged_record(key)? {

@@ -15,7 +15,7 @@ fn of_another(name: &str) -> ReserveCall {
 
 async fn complete(node: &Fixture, call: &ReserveCall) {
     let token = token(&node.region.keys().reserve(call, test_deadline()).await.unwrap().outcome);
-    let call = CompleteCall { key: call.key.clone(), token, envelope: envelope(), retention_ms: None };
+    let call = CompleteCall { key: call.key.clone(), token, envelope: envelope(), retention_ms: None, claims: None };
     node.region.keys().complete(&call, test_deadline()).await.unwrap();
 }
 

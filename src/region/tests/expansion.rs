@@ -26,7 +26,7 @@ async fn reserve_with(node: &Fixture, name: &str, nonce: &[u8]) -> ReserveOutcom
 }
 
 async fn complete(node: &Fixture, name: &str, token: String) {
-    let call = CompleteCall { key: key(name), token, envelope: envelope(), retention_ms: None };
+    let call = CompleteCall { key: key(name), token, envelope: envelope(), retention_ms: None, claims: None };
     node.region.keys().complete(&call, test_deadline()).await.unwrap();
 }
 

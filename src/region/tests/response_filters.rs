@@ -33,7 +33,7 @@ fn marked() -> Envelope {
 
 async fn completion(node: &Fixture, call: ReserveCall) -> CompleteCall {
     let token = token(&node.region.keys().reserve(&call, test_deadline()).await.unwrap().outcome);
-    CompleteCall { key: call.key, token, envelope: marked(), retention_ms: None }
+    CompleteCall { key: call.key, token, envelope: marked(), retention_ms: None, claims: None }
 }
 
 fn assert_stored(node: &Fixture, name: &str, expected: &Envelope) {

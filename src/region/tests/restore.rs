@@ -33,7 +33,7 @@ async fn grants_of_keys_from_before_a_restore_are_flagged() {
     let back = ReleaseCall(GrantCall { key: key("back"), token: back });
     node.region.keys().release(&back, test_deadline()).await.unwrap();
     let done = token(&node.region.keys().reserve(&reserve("done"), test_deadline()).await.unwrap().outcome);
-    let done = CompleteCall { key: key("done"), token: done, envelope: envelope(), retention_ms: None };
+    let done = CompleteCall { key: key("done"), token: done, envelope: envelope(), retention_ms: None, claims: None };
     node.region.keys().complete(&done, test_deadline()).await.unwrap();
 
     open_restored_epoch(&node, 6, 1).await;

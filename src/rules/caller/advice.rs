@@ -18,7 +18,8 @@ pub(crate) struct Difference {
 }
 
 impl Difference {
-    pub(crate) const OF_HOST: Self = Self { is_other_host: true, is_other_user: false, names: Vec::new(), has_unnamed: false };
+    pub(crate) const OF_HOST: Self =
+        Self { is_other_host: true, is_other_user: false, names: Vec::new(), has_unnamed: false };
 
     /// Whether it is known what differs.
     pub(crate) fn is_known(&self) -> bool {

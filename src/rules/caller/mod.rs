@@ -75,7 +75,8 @@ pub(crate) enum Judgement {
 
 impl Caller {
     /// The owner of a key that this caller gets first.
-    pub(crate) fn owner(&self) -> Owner {
+    #[must_use]
+    pub fn owner(&self) -> Owner {
         match self {
             Self::Known(owner) => owner.clone(),
             Self::Sender(sender) => owner::encode(sender.host_digest(), sender.named, &sender.counted_parts()),
@@ -103,7 +104,9 @@ impl Caller {
         }
         match (parts, sender.as_digest(key)) {
             (Some(parts), _) => sender.differences(&parts).map_or(Judgement::Same, Judgement::Other),
-            (None, Ok(own)) => same_if(owner.joint_digest().is_some_and(|one| one.of_credentials() == own.of_credentials())),
+            (None, Ok(own)) => {
+                same_if(owner.joint_digest().is_some_and(|one| one.of_credentials() == own.of_credentials()))
+            }
             (None, Err(names)) => Judgement::NeedsDigest(names),
         }
     }
@@ -115,7 +118,11 @@ impl Caller {
             Self::Known(owner) => owner.joint_digest().into_iter().collect(),
             Self::Sender(sender) => {
                 let own = Some(owner::fold(&sender.counted_parts()));
-                [own, sender.joint_digest].into_iter().flatten().map(|of| joint::with_host(of, sender.host_digest())).collect()
+                [own, sender.joint_digest]
+                    .into_iter()
+                    .flatten()
+                    .map(|of| joint::with_host(of, sender.host_digest()))
+                    .collect()
             }
         }
     }
@@ -154,7 +161,8 @@ impl Sender {
         let lines = headers.filter(|(name, _)| name.eq_ignore_ascii_case(CLIENT_CERTIFICATE));
         let subjects: Vec<&[u8]> = lines.flat_map(|(_, line)| names::certificate_subjects(line)).collect();
         if !subjects.is_empty() {
-            field.digest = first(&Sha256::new_with_prefix(key).chain_update([0]).chain_update(subjects.join(&0)).finalize());
+            field.digest =
+                first(&Sha256::new_with_prefix(key).chain_update([0]).chain_update(subjects.join(&0)).finalize());
         }
     }
 
@@ -173,7 +181,8 @@ impl Sender {
     /// The fields that may identify the caller.
     fn counted(&self) -> Vec<(&Field, Role)> {
         let roles = self.fields.iter().map(|field| (field, Role::of(&field.name)));
-        let mut counted: Vec<_> = roles.filter(|(field, role)| *role != Role::Harmless && !self.ignores(&field.name)).collect();
+        let mut counted: Vec<_> =
+            roles.filter(|(field, role)| *role != Role::Harmless && !self.ignores(&field.name)).collect();
         // Frameworks mask a CSRF token anew for each page. It only proves that the page belongs to the cookie beside it.
         if counted.iter().any(|(field, _)| names::is_cookie(&field.name)) {
             counted.retain(|(_, role)| *role != Role::CsrfToken);

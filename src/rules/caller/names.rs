@@ -163,7 +163,10 @@ impl Role {
 
     fn of_cookie(name: &str) -> Self {
         let is_mixpanel = name.starts_with("mp_") && name.ends_with("_mixpanel");
-        if HARMLESS_COOKIES.contains(name) || is_mixpanel || HARMLESS_COOKIE_FAMILIES.iter().any(|start| name.starts_with(start)) {
+        if HARMLESS_COOKIES.contains(name)
+            || is_mixpanel
+            || HARMLESS_COOKIE_FAMILIES.iter().any(|start| name.starts_with(start))
+        {
             return Self::Harmless;
         }
         let name = name.to_ascii_lowercase();
@@ -185,7 +188,8 @@ pub(super) fn is_cookie(name: &str) -> bool {
 /// Without a URI nothing is left out, because other names need not be unique.
 pub(super) fn certificate_subjects(line: &[u8]) -> Vec<&[u8]> {
     let has_uri = |pair: &&[u8]| pair.strip_prefix(b"URI=").is_some_and(|uri| !uri.is_empty());
-    let is_of_one_certificate = |pair: &&[u8]| [&b"Hash="[..], b"Cert=", b"Chain="].iter().any(|key| pair.starts_with(key));
+    let is_of_one_certificate =
+        |pair: &&[u8]| [&b"Hash="[..], b"Cert=", b"Chain="].iter().any(|key| pair.starts_with(key));
     let mut kept = Vec::new();
     for element in line.split(|byte| *byte == b',') {
         let pairs = || element.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);

@@ -69,7 +69,11 @@ fn a_correct_retry_is_the_same_caller() {
 #[test]
 fn anyone_else_is_refused_and_the_owner_learns_why() {
     for (first, retry, expected) in [
-        ("authorization=1", "authorization=2", "authorization differed. If one caller has renewed that, name the caller"),
+        (
+            "authorization=1",
+            "authorization=2",
+            "authorization differed. If one caller has renewed that, name the caller",
+        ),
         ("authorization=1", "", "authorization differed"),
         ("", "authorization=1", "authorization differed"),
         ("authorization=1", "user=ada authorization=2", "authorization differed"),
@@ -80,13 +84,21 @@ fn anyone_else_is_refused_and_the_owner_learns_why() {
         ("user=ada x-api-key=1", "user=ada x-api-key=2", "x-api-key differed"),
         ("user=ada x-shop=1", "user=ada x-shop=2", "x-shop differed"),
         ("user=ada cookie:current_org=1", "user=ada cookie:current_org=2", "cookie:current_org differed"),
-        ("x-shelf=1", "x-shelf=2", r#"x-shelf differed. If that says nothing about the caller, add `caller_ignores = ["x-shelf"]`"#),
+        (
+            "x-shelf=1",
+            "x-shelf=2",
+            r#"x-shelf differed. If that says nothing about the caller, add `caller_ignores = ["x-shelf"]`"#,
+        ),
         ("x-shelf=1", "", "a header or cookie that only the first request had"),
         ("grpc-metadata-macaroon=1", "", "differed"),
         ("x-appengine-inbound-appid=1", "x-appengine-inbound-appid=2", "x-appengine-inbound-appid differed"),
         ("x-csrftoken=1", "x-csrftoken=2", "x-csrftoken differed"),
         ("cookie:_gallery_session=1", "cookie:_gallery_session=2", "cookie:_gallery_session differed"),
-        ("x-forwarded-client-cert=Hash=1;URI=spiffe://a", "x-forwarded-client-cert=Hash=1;URI=spiffe://b", "client-cert"),
+        (
+            "x-forwarded-client-cert=Hash=1;URI=spiffe://a",
+            "x-forwarded-client-cert=Hash=1;URI=spiffe://b",
+            "client-cert",
+        ),
         ("x-forwarded-client-cert=Hash=1;URI=", "x-forwarded-client-cert=Hash=2;URI=", "client-cert"),
         ("host=a.example", "host=b.example", "the host name differed"),
     ] {
@@ -99,13 +111,15 @@ fn anyone_else_is_refused_and_the_owner_learns_why() {
 fn a_key_with_one_digest_is_compared_as_release_0_10_has_done() {
     let vectors: Value = serde_json::from_str(include_str!("../../../sdk/conformance/vectors/callers.json")).unwrap();
     for case in vectors["cases"].as_array().unwrap().iter().filter(|case| case["host_digest"].is_string()) {
-        let (key, bytes) = (case["key"].as_str().unwrap(), |name: &str| hex::decode(case[name].as_str().unwrap()).unwrap());
+        let (key, bytes) =
+            (case["key"].as_str().unwrap(), |name: &str| hex::decode(case[name].as_str().unwrap()).unwrap());
         let owner = Owner::from(CallerDigest(first(&[bytes("joint_digest"), bytes("host_digest")].concat())));
         let field = |name: &String| Field { name: name.clone(), digest: [0; 8] };
         let mut fields: Vec<_> = case["fields"].as_object().unwrap().keys().map(field).collect();
         fields.sort_by(|a, b| a.name.cmp(&b.name));
         let sender = Sender { host: case["host"].as_str().unwrap().into(), fields, ..Sender::default() };
-        let with = |joint_digest| Caller::Sender(Box::new(Sender { joint_digest, ..sender.clone() })).judge(key, &owner);
+        let with =
+            |joint_digest| Caller::Sender(Box::new(Sender { joint_digest, ..sender.clone() })).judge(key, &owner);
         let names: Vec<String> = serde_json::from_value(case["digest_fields"].clone()).unwrap();
         let expected = if names.is_empty() { Judgement::Same } else { Judgement::NeedsDigest(names) };
         assert_eq!(with(None), expected, "{}", case["name"]);

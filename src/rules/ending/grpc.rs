@@ -15,8 +15,7 @@ const TRAILER: &str = "holdfast-trailer-";
 const TRAILERS: u8 = 0x80;
 const COMPRESSED: u8 = 0x01;
 /// The HTTP status that ends a key like each code. Servers refuse an unknown compression with `UNIMPLEMENTED`, so that is 415.
-pub(super) const HTTP_STATUSES: [u16; 17] =
-    [200, 500, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 415, 500, 503, 500, 401];
+const HTTP_STATUSES: [u16; 17] = [200, 500, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 415, 500, 503, 500, 401];
 
 type Fields<'a> = Vec<(&'a str, &'a [u8])>;
 
@@ -64,9 +63,11 @@ fn is_refusal_of_holdfast(details: &[u8]) -> bool {
     status.and_then(|status| status.get_details_error_info()).is_some_and(|info| info.domain == "holdfast")
 }
 
-pub(super) fn in_frames(mut body: &[u8]) -> Option<Reply> {
+fn in_frames(mut body: &[u8]) -> Option<Reply> {
     let mut has_message = false;
-    while let Some(([flags, _, _, _, _, data @ ..], rest)) = first_message(body).and_then(|end| body.split_at_checked(end)) {
+    while let Some(([flags, _, _, _, _, data @ ..], rest)) =
+        first_message(body).and_then(|end| body.split_at_checked(end))
+    {
         if flags & TRAILERS != 0 {
             return (flags & COMPRESSED == 0).then(|| of_fields(&parse_trailers(data), has_message));
         }
@@ -76,7 +77,7 @@ pub(super) fn in_frames(mut body: &[u8]) -> Option<Reply> {
 }
 
 /// Decodes base64. A server pads each part that it flushes, so padding may be anywhere.
-pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
+fn from_text(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     for group in text.chunks(4) {
         STANDARD.decode_vec(group, &mut bytes).ok()?;
@@ -88,4 +89,52 @@ pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
 fn parse_trailers(trailers: &[u8]) -> Fields<'_> {
     let lines = trailers.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok()?.split_once(':'));
     lines.map(|(name, value)| (name.trim(), value.trim().as_bytes())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn each_code_has_the_status_that_the_vectors_say() {
+        let vectors: Value =
+            serde_json::from_str(include_str!("../../../sdk/conformance/vectors/endings.json")).unwrap();
+        assert_eq!(vectors["grpc_statuses"], serde_json::json!(HTTP_STATUSES));
+    }
+
+    #[test]
+    fn each_response_of_grpc_web_has_the_status_that_the_vectors_say() {
+        let vectors: Value =
+            serde_json::from_str(include_str!("../../../sdk/conformance/vectors/grpc-web.json")).unwrap();
+        for case in vectors["cases"].as_array().unwrap() {
+            let lines: Vec<(String, String)> = serde_json::from_value(case["headers"].clone()).unwrap();
+            let headers: Vec<_> = lines.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+            let body = STANDARD.decode(case["body_base64"].as_str().unwrap()).unwrap();
+            let read = reply(Response { status: 200, headers: &headers, body: Some(&body) });
+            let expected = case["code"].as_u64().map(|code| HTTP_STATUSES[code as usize]);
+            assert_eq!(read.map(|read| read.status), expected, "{}", case["name"]);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_status_of_grpc_web_is_found_after_any_messages_in_both_formats(
+            messages in prop::collection::vec(any::<Vec<u8>>(), 0..4),
+            code in 0..=16_usize,
+        ) {
+            let frame = |flags: u8, data: &[u8]| [&[flags][..], &(data.len() as u32).to_be_bytes(), data].concat();
+            let mut frames: Vec<_> = messages.iter().map(|message| frame(0, message)).collect();
+            frames.push(frame(0x80, format!("grpc-status:{code}\r\n").as_bytes()));
+            let read = in_frames(&frames.concat()).map(|reply| (reply.status, reply.has_run));
+            prop_assert_eq!(read, Some((HTTP_STATUSES[code], !messages.is_empty())));
+            let text: String = frames.iter().map(|frame| STANDARD.encode(frame)).collect();
+            prop_assert_eq!(from_text(text.as_bytes()), Some(frames.concat()));
+        }
+    }
 }

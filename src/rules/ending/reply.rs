@@ -44,7 +44,8 @@ impl Reply {
         let has = |name| response.values(name).next().is_some();
         let mentions = |name, text: &str| response.values(name).any(|value| contains(value, text));
         // The first version of x402 has its challenge in the body.
-        let asks_for_payment = has("payment-required") || response.body.is_some_and(|body| status == 402 && contains(body, "\"x402Version\""));
+        let asks_for_payment = has("payment-required")
+            || response.body.is_some_and(|body| status == 402 && contains(body, "\"x402Version\""));
         Self {
             status,
             invites_retry: has("retry-after"),

@@ -32,7 +32,8 @@ impl NamedStatuses {
     pub(crate) fn new(listed: &BTreeSet<u16>, single: &BTreeSet<u16>, skip: &BTreeSet<u16>) -> Self {
         let is_named = |status: &u16| single.contains(status) || (*status >= 500 && listed.contains(status));
         let is_omitted = |status: &u16| is_stored_by_default(*status) && !listed.contains(status);
-        let is_skipped = |status: &u16| (skip.contains(status) && !UNSTORED_STATUSES.contains(status)) || is_omitted(status);
+        let is_skipped =
+            |status: &u16| (skip.contains(status) && !UNSTORED_STATUSES.contains(status)) || is_omitted(status);
         Self {
             stored: (200..600).filter(is_named).filter(|status| !skip.contains(status)).collect(),
             skipped: (200..600).filter(is_skipped).collect(),

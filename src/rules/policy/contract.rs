@@ -114,7 +114,8 @@ impl Contract {
         } = &document.response;
         let listed = check.statuses("response.statuses", statuses.as_deref());
         let single = statuses.iter().flatten().filter_map(|text| text.parse().ok()).collect();
-        let statuses = NamedStatuses::new(&listed, &single, &check.statuses("response.skip_statuses", skip_statuses.as_deref()));
+        let statuses =
+            NamedStatuses::new(&listed, &single, &check.statuses("response.skip_statuses", skip_statuses.as_deref()));
         let caller_ignores = check.ignored_fields(document.caller_ignores.as_deref().unwrap_or_default());
         let why = "is never replayed, because it belongs to one connection, time, caller or trace";
         let is_refused = |name: &str| is_never_stored(name) && name != "set-cookie";
@@ -251,14 +252,19 @@ impl Check {
                 None => http::HeaderName::try_from(text).ok().map(|name| name.as_str().replace('_', "-")),
             };
             let is_valid = |name: &String| {
-                name.len() <= limits::MAX_FIELD_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'*')
+                name.len() <= limits::MAX_FIELD_NAME_BYTES
+                    && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'*')
             };
             match name.filter(is_valid) {
                 Some(name) if ["authorization", "cookie", "cookie:"].contains(&name.as_str()) => {
-                    self.wrong(FIELD, format!("without {name}, strangers would get responses: name the caller, or single cookies"));
+                    self.wrong(
+                        FIELD,
+                        format!("without {name}, strangers would get responses: name the caller, or single cookies"),
+                    );
                 }
                 Some(name) => drop(names.insert(name)),
-                None => self.wrong(FIELD, format!("{text:?} is not a whole name: write one such as x-shelf or cookie:theme")),
+                None => self
+                    .wrong(FIELD, format!("{text:?} is not a whole name: write one such as x-shelf or cookie:theme")),
             }
         }
         names.into_iter().collect()

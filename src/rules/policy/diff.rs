@@ -118,7 +118,8 @@ fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
 
 /// Whether a retry gets less after any ending, in a program that says that its work is safe to repeat or in another.
 fn gives_retries_less(before: &Contract, now: &Contract) -> bool {
-    let retries = |contract: &Contract| [false, true].map(|repeats| ending::retries(contract.ending_terms(repeats))).concat();
+    let retries =
+        |contract: &Contract| [false, true].map(|repeats| ending::retries(contract.ending_terms(repeats))).concat();
     retries(now).into_iter().zip(retries(before)).any(|(now, before)| now < before)
 }
 

@@ -208,7 +208,10 @@ pub(crate) fn lint_contract(name: &PolicyName, policy: &Policy) -> Vec<Finding> 
     let found = &mut |code, field, text| findings.push(finding(name, policy, code, field, text));
     let contract = &policy.complete.contract;
     severity(contract, found);
-    if contract.severity == Severity::High && contract.consistency == Consistency::Local && policy.document.on_lapse.is_none() {
+    if contract.severity == Severity::High
+        && contract.consistency == Consistency::Local
+        && policy.document.on_lapse.is_none()
+    {
         let text = "local keys cannot be held, so a failed request runs again: write on_lapse = \"regrant\" if that is safe, \
             or omit consistency";
         found(Code::LocalWithoutRegrant, "on_lapse", text.to_owned());

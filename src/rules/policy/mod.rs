@@ -17,6 +17,8 @@ pub(crate) mod contract;
 pub(crate) mod coverage;
 pub mod diff;
 pub mod document;
+#[cfg(test)]
+mod ending_tests;
 pub(crate) mod endpoint_names;
 pub(crate) mod excerpt;
 pub(crate) mod exemption;

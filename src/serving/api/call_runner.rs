@@ -101,8 +101,17 @@ pub(super) fn run_session_call(services: &Services, call: v1::SessionCall, recei
 
 /// Answers a call that another node has forwarded. This node does not forward it again.
 pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, received: Monotonic) -> ForwardAnswer {
-    let ForwardCall { call, fingerprint_version, fingerprint_selection, operate, unreached, only_compares, path, ignored_fields, owner } =
-        call;
+    let ForwardCall {
+        call,
+        fingerprint_version,
+        fingerprint_selection,
+        operate,
+        unreached,
+        only_compares,
+        path,
+        ignored_fields,
+        owner,
+    } = call;
     let v1::SessionCall { id, timeout_ms, traceparent, call } = call.unwrap_or_default();
     let options = CallOptions {
         received,
@@ -219,8 +228,17 @@ fn run<'a>(
 
 /// Each kind of call gets a future of its own type, which has neither the message nor the states of the other kinds.
 fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions) -> Result<RunningCall<'_>, ApiError> {
-    let CallOptions { received, timeout, max_body_bytes, fingerprint, is_region_unreachable, only_compares, path, ignored_fields, owner } =
-        options;
+    let CallOptions {
+        received,
+        timeout,
+        max_body_bytes,
+        fingerprint,
+        is_region_unreachable,
+        only_compares,
+        path,
+        ignored_fields,
+        owner,
+    } = options;
     let until = router::call_deadline(received, timeout, Duration::ZERO);
     Ok(match message.ok_or_else(unsupported_call)? {
         Message::Reserve(request) => {

@@ -28,7 +28,12 @@ pub(super) async fn end(router: &Router, mut call: ParsedEnd, until: Monotonic) 
         // An observed key only counts what would have happened, so it leaves no other key and no failure behind.
         Ending::Refused | Ending::Failed if is_observed(&call) => Ending::Released,
         Ending::Failed if claims.is_crowded => Ending::Released,
-        ending @ (Ending::Stored | Ending::StoredFailure | Ending::Refused | Ending::Released | Ending::Failed | Ending::Lapses) => ending,
+        ending @ (Ending::Stored
+        | Ending::StoredFailure
+        | Ending::Refused
+        | Ending::Released
+        | Ending::Failed
+        | Ending::Lapses) => ending,
     };
     // The futures of all but the usual ending are boxed, or every call would have their size.
     match ending {
@@ -97,8 +102,16 @@ async fn store(
 
 /// The response that a retry of the late attempt would get. It may be another caller's, if the key was free in between.
 async fn first_response(router: &Router, late: &CompleteCall, until: Monotonic) -> Option<v1::Replay> {
-    let retry = ReserveCall { only_compares: true, nonce: None, ..ReserveCall::of_grant(late.key.clone(), late.claims.as_ref()?) };
-    if let reserve_response::Outcome::Replay(first) = router.call(&retry, until).await.ok()?.outcome? { Some(first) } else { None }
+    let retry = ReserveCall {
+        only_compares: true,
+        nonce: None,
+        ..ReserveCall::of_grant(late.key.clone(), late.claims.as_ref()?)
+    };
+    if let reserve_response::Outcome::Replay(first) = router.call(&retry, until).await.ok()?.outcome? {
+        Some(first)
+    } else {
+        None
+    }
 }
 
 /// `keeps_refusal`: the same credentials get the response again.
@@ -136,7 +149,8 @@ async fn let_lapse(
     after_failure: AfterFailure,
     until: Monotonic,
 ) -> Result<v1::EndResponse, ApiError> {
-    let cause: String = ending::cause(&call.facts).unwrap_or_default().chars().take(limits::MAX_STORY_TEXT_BYTES).collect();
+    let cause: String =
+        ending::cause(&call.facts).unwrap_or_default().chars().take(limits::MAX_STORY_TEXT_BYTES).collect();
     let is_held = after_failure == AfterFailure::Held || (after_failure == AfterFailure::Stored && !is_observed(&call));
     let extend = ExtendCall {
         grant: call.grant,
@@ -153,7 +167,9 @@ async fn let_lapse(
         }
         _ if lease_ms.is_none() => Outcome::Released(v1::Released {}),
         _ if is_held => Outcome::Held(v1::Unsettled { cause }),
-        extend_response::Outcome::Extended(_) | extend_response::Outcome::StaleToken(_) => Outcome::Lapses(v1::Unsettled { cause }),
+        extend_response::Outcome::Extended(_) | extend_response::Outcome::StaleToken(_) => {
+            Outcome::Lapses(v1::Unsettled { cause })
+        }
     });
     Ok(v1::EndResponse { outcome, epoch })
 }

@@ -101,7 +101,8 @@ impl StoredData for v1::PeekResponse {
 
 impl StoredData for v1::EndResponse {
     fn read_kind(&self) -> Option<ReadKind> {
-        matches!(self.outcome, Some(v1::end_response::Outcome::Late(v1::Late { first: Some(_) }))).then_some(ReadKind::Reservation)
+        matches!(self.outcome, Some(v1::end_response::Outcome::Late(v1::Late { first: Some(_) })))
+            .then_some(ReadKind::Reservation)
     }
 }
 

@@ -74,7 +74,14 @@ fn client_counts() -> Vec<ClientCounts> {
     readings::for_each_client(|[tenant, endpoint, client_version], count| {
         let (granted, replays) = (count(Outcome::Granted) + count(Outcome::GrantedAgain), count(Outcome::Replay));
         let (mismatches, in_progress) = (count(Outcome::Mismatch), count(Outcome::InProgress));
-        let refusals = [Outcome::OtherCaller, Outcome::Unknown, Outcome::InDoubt, Outcome::Superseded, Outcome::Expired, Outcome::Limited];
+        let refusals = [
+            Outcome::OtherCaller,
+            Outcome::Unknown,
+            Outcome::InDoubt,
+            Outcome::Superseded,
+            Outcome::Expired,
+            Outcome::Limited,
+        ];
         let failures = [Outcome::FailedDefinite, Outcome::FailedIndefinite];
         let refusals: u64 = refusals.into_iter().chain(failures).map(count).sum();
         clients.push(ClientCounts {

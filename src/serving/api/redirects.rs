@@ -23,7 +23,12 @@ pub(super) async fn remember(router: &Router, call: &ParsedEnd, claims: &Claims,
 }
 
 /// The key under which a redirect of this request is stored, if there is one. `target` is empty for a digest.
-pub(super) async fn find(router: &Router, call: &ReserveCall, target: &str, until: Monotonic) -> Result<Option<RecordKey>, ApiError> {
+pub(super) async fn find(
+    router: &Router,
+    call: &ReserveCall,
+    target: &str,
+    until: Monotonic,
+) -> Result<Option<RecordKey>, ApiError> {
     let path = target.split_once('?').map_or(target, |(path, _)| path);
     let lookup = LookupCall(key_of_redirect(&call.key, path, &call.endpoint));
     let record = match router.call(&lookup, until).await {

@@ -40,7 +40,12 @@ pub(super) async fn release(
 
 /// Looks for an earlier refusal of a caller who has just been granted the key. If there is one, the grant is released, and
 /// the returned outcome takes its place.
-pub(super) async fn recall(router: &Router, call: &ReserveCall, token: &str, until: Monotonic) -> Result<Option<Outcome>, ApiError> {
+pub(super) async fn recall(
+    router: &Router,
+    call: &ReserveCall,
+    token: &str,
+    until: Monotonic,
+) -> Result<Option<Outcome>, ApiError> {
     let Some(caller) = &call.caller else { return Ok(None) };
     let grant = GrantCall { key: call.key.clone(), token: token.to_owned() };
     let mut found = None;

@@ -187,7 +187,8 @@ async fn reserve_with_request(
             return if is_unsure { Err(not_comparable(method)) } else { Ok(*mismatch) };
         }
         if method == FingerprintMethod::OPAQUE {
-            match Box::pin(reserve_as_client_digest(router, Box::new(call.clone()), sent, new.selection, until)).await? {
+            match Box::pin(reserve_as_client_digest(router, Box::new(call.clone()), sent, new.selection, until)).await?
+            {
                 Some(outcome) => return Ok(outcome),
                 None => method = new,
             }

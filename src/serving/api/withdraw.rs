@@ -15,7 +15,11 @@ use crate::region::calls::{GrantCall, LookupCall, ReleaseCall};
 use crate::router::{self, Router};
 
 /// Releases the key if it is in progress under the nonce of this Reserve.
-pub(super) async fn withdraw(router: &Router, mut input: ParsedReserve, timeout: Option<Duration>) -> Result<v1::WithdrawResponse, ApiError> {
+pub(super) async fn withdraw(
+    router: &Router,
+    mut input: ParsedReserve,
+    timeout: Option<Duration>,
+) -> Result<v1::WithdrawResponse, ApiError> {
     let (ParsedReserve::WithDigest(call) | ParsedReserve::WithRequest { call, .. }) = &mut input;
     if call.nonce.is_none() {
         let detail = "nonce is missing: only a Reserve with a nonce can be withdrawn".to_owned();

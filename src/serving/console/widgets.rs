@@ -108,7 +108,9 @@ pub(super) fn fencing(token: Option<v1::FencingToken>) -> String {
 /// The state of a key, and what it means for a retry.
 pub(super) fn key_state(state: v1::KeyState) -> (Html, &'static str) {
     let (level, word, meaning) = match state {
-        v1::KeyState::Completed => (Level::Good, "completed", "It ran. Every retry of its caller gets the stored response."),
+        v1::KeyState::Completed => {
+            (Level::Good, "completed", "It ran. Every retry of its caller gets the stored response.")
+        }
         v1::KeyState::Held => (Level::Neutral, "in progress", "An attempt is running. Retries wait for its outcome."),
         v1::KeyState::Released => (Level::Neutral, "released", "No attempt is running. The next one may run."),
         v1::KeyState::Lapsed => {

@@ -142,7 +142,8 @@ impl JwtSource {
             }
             verified => verified,
         };
-        let claims = verified.and_then(|jwt| jwt.check(0, clock::wall_unix_ms())).and_then(|()| unverified_claims(token));
+        let claims =
+            verified.and_then(|jwt| jwt.check(0, clock::wall_unix_ms())).and_then(|()| unverified_claims(token));
         named(claims.ok().and_then(|claims| name_in(claims, self.claims.as_deref())))
     }
 }
@@ -177,7 +178,9 @@ async fn ask_login(
     id: &LoginId,
 ) -> Option<Caller> {
     let mut headers = head.headers.clone();
-    for name in [ACCEPT_ENCODING.as_str(), CONTENT_ENCODING.as_str(), CONTENT_TYPE.as_str()].into_iter().chain(KEY_HEADERS) {
+    for name in
+        [ACCEPT_ENCODING.as_str(), CONTENT_ENCODING.as_str(), CONTENT_TYPE.as_str()].into_iter().chain(KEY_HEADERS)
+    {
         headers.remove(name);
     }
     // A login that sends the headers of its request back would let a client choose its name.

@@ -92,7 +92,9 @@ impl Route {
         let caller = match (&settings.caller, before) {
             // The keys of an issuer stay known, also if it does not answer now.
             (_, Some(before)) if before.settings.caller == settings.caller => before.caller.clone(),
-            (Some(caller), _) => Some(Arc::new(CallerSource::load(caller).map_err(|why| invalid(format!("caller: {why}")))?)),
+            (Some(caller), _) => {
+                Some(Arc::new(CallerSource::load(caller).map_err(|why| invalid(format!("caller: {why}")))?))
+            }
             (None, _) => None,
         };
         let methods = settings.methods.as_deref().unwrap_or_default().join(",");

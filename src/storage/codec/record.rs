@@ -156,7 +156,8 @@ pub(super) fn fingerprint_from(
     what: &'static str,
 ) -> Result<Fingerprint, CodecError> {
     let fingerprint = required(fingerprint, what, "fingerprint")?;
-    let owner = (!fingerprint.owner.is_empty()).then(|| Owner::parse(&fingerprint.owner).ok_or(CodecError::Field { what, field: "owner" }));
+    let owner = (!fingerprint.owner.is_empty())
+        .then(|| Owner::parse(&fingerprint.owner).ok_or(CodecError::Field { what, field: "owner" }));
     Ok(Fingerprint {
         version: fingerprint.version,
         selection: fingerprint.selection,

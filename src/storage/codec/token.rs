@@ -206,6 +206,8 @@ mod tests {
             endpoint: EndpointName::parse("POST /v1/charges").unwrap(),
             policy_revision: 2,
             nonce: Some(Nonce::parse(&[1, 2, 3]).unwrap()),
+            after_failure: AfterFailure::Held,
+            is_crowded: false,
         }
     }
 

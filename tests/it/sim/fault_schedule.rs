@@ -125,7 +125,11 @@ impl FaultSchedule {
         let each = if is_wide { 3 } else { 1 };
         let regions: Vec<_> = regions.into_iter().flat_map(|region| std::iter::repeat_n(region, each)).collect();
         let tenants = one_of(&mut rare, &[AllowedTenants::Any, AllowedTenants::Registered])?;
-        let setting = Setting { witness, partitions, severity, apart_ms, tenants, ..Setting::new(seed, &regions) };
+        // Most runs that hold their keys do so by default, as users run them.
+        let is_plain = severity == Severity::Critical && !seed.is_multiple_of(4);
+        let severity = if is_plain { Severity::High } else { severity };
+        let setting =
+            Setting { witness, partitions, severity, is_plain, apart_ms, tenants, ..Setting::new(seed, &regions) };
         // Scrubs purge the logs, so a node that was away needs snapshots.
         let setting = match seed % 3 {
             0 => Setting { encrypts: true, scrub_interval: Duration::from_secs(30), ..setting },

@@ -20,13 +20,15 @@ const BODY_BYTES: usize = 200;
 pub(super) struct TenantKey {
     pub(super) tenant: &'static str,
     pub(super) text: String,
+    /// Its Reserves have no option. Otherwise they say `repeatable`.
+    pub(super) is_plain: bool,
 }
 
 impl TenantKey {
     /// The request that reserves the key.
     pub(super) fn reserve_request(&self, nonce: u64, lease_ms: u32) -> api::ReserveRequest {
         let request = ReserveCall::new(&self.text, nonce).lease_ms(lease_ms).message();
-        api::ReserveRequest { tenant: self.tenant.to_owned(), ..request }
+        api::ReserveRequest { tenant: self.tenant.to_owned(), repeatable: !self.is_plain, ..request }
     }
 }
 

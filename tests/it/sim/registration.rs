@@ -422,7 +422,7 @@ impl OldKeys {
         const RUNNING_MS: u32 = 300_000;
         let mut keys = Self { done: Vec::new(), in_progress: Vec::new() };
         for number in 0..12 {
-            let (client, key) = (regions.at(number % 3 + 1)?, TenantKey { tenant, text: uuid() });
+            let (client, key) = (regions.at(number % 3 + 1)?, TenantKey { tenant, text: uuid(), is_plain: false });
             let answer = client.reserve(key.reserve_request(1, RUNNING_MS)).await;
             let Ok(api::ReserveResponse { outcome: Some(Outcome::Granted(grant)), .. }) = answer else {
                 bail!("{key:?} is new: {answer:?}")
@@ -459,7 +459,10 @@ impl OldKeys {
 /// Whether every region registers new keys of a tenant: it grants several of them for its own home.
 async fn registers(regions: &Regions, tenant: &'static str) -> anyhow::Result<bool> {
     let calls = regions.world.nodes().flat_map(|node| [node; 6]).map(async |node| {
-        let answer = regions.at(node)?.reserve(TenantKey { tenant, text: uuid() }.reserve_request(1, 1_000)).await;
+        let answer = regions
+            .at(node)?
+            .reserve(TenantKey { tenant, text: uuid(), is_plain: false }.reserve_request(1, 1_000))
+            .await;
         let Ok(api::ReserveResponse { outcome: Some(Outcome::Granted(grant)), epoch: Some(epoch) }) = answer else {
             bail!("a new key at node {node}: {answer:?}")
         };

@@ -171,7 +171,7 @@ async fn work_in(
     for look in 0..LOOKS {
         let ledger = ledger(world, &books).await?;
         conflicts = ledger.as_ref().map_or(0, Ledger::len);
-        let (severity, ledger) = (world.setting.severity, ledger.as_ref());
+        let (severity, ledger) = (world.setting.acts_as(), ledger.as_ref());
         let unreplicated_ns = marks.unreplicated_ns.clone();
         broken =
             check(&RunRecord { books: &books, severity, ledger, is_given_up: marks.given_up > 0, unreplicated_ns });

@@ -256,7 +256,7 @@ impl Service {
             _ if self.crowd.world.setting.tenants == AllowedTenants::Any => (TENANT, format!("order-{number:04}")),
             _ => (TENANT_WITH_HOME, format!("order-{number:04}")),
         };
-        books.keys.push(TenantKey { tenant, text });
+        books.keys.push(TenantKey { tenant, text, is_plain: self.crowd.world.setting.is_plain });
         Ok(KeyId(number))
     }
 
@@ -331,7 +331,7 @@ impl Service {
         if clock::now() >= permit.start_by {
             return None;
         }
-        let is_critical = self.crowd.world.setting.severity == Severity::Critical;
+        let is_critical = self.crowd.world.setting.acts_as() == Severity::Critical;
         let looks = permit.is_flagged && (is_critical || self.random.random_bool(0.5));
         let books = &mut *self.crowd.books.borrow_mut();
         if let Some(done) = books.effects.iter().find(|effect| looks && effect.key == key) {

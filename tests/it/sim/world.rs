@@ -57,6 +57,8 @@ pub(crate) struct Setting {
     pub(crate) witness: Option<u64>,
     pub(crate) partitions: u16,
     pub(crate) severity: Severity,
+    /// Services set no option. Otherwise they say `repeatable`.
+    pub(crate) is_plain: bool,
     /// Latency of a message between two regions, in milliseconds.
     pub(crate) apart_ms: Range<u64>,
     /// The version that the cluster is created with. One before the last release is raised at once, as after a conversion.
@@ -81,12 +83,18 @@ impl Setting {
             witness: None,
             partitions: 1,
             severity: Severity::High,
+            is_plain: false,
             apart_ms: REGION_LATENCY_MS,
             version: ClusterVersion::NEWEST,
             tenants: AllowedTenants::Any,
             encrypts: false,
             scrub_interval: 12 * LONGEST,
         }
+    }
+
+    /// The severity whose promises are checked. With no policy and no option, a key is held as under `critical`.
+    pub(crate) fn acts_as(&self) -> Severity {
+        if self.is_plain && self.severity == Severity::High { Severity::Critical } else { self.severity }
     }
 
     /// Whether there are several regions.

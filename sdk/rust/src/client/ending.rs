@@ -19,10 +19,12 @@ impl Grant {
         let lease = self.remaining().max(grace);
         let outcome = match &self.second {
             None => self.end_here(facts, lease).await?,
-            Some(second) => match Box::pin(in_both(self.end_here(facts, lease), second.end_here(facts, lease))).await? {
-                (_, new @ (Outcome::Late(_) | Outcome::StaleToken(_) | Outcome::Held(_))) => new,
-                (old, _) => old,
-            },
+            Some(second) => {
+                match Box::pin(in_both(self.end_here(facts, lease), second.end_here(facts, lease))).await? {
+                    (_, new @ (Outcome::Late(_) | Outcome::StaleToken(_) | Outcome::Held(_))) => new,
+                    (old, _) => old,
+                }
+            }
         };
         if let Outcome::Held(v1::Unsettled { cause }) = &outcome
             && !cause.is_empty()
@@ -37,7 +39,8 @@ impl Grant {
 
     async fn end_here(&self, facts: &v1::EndRequest, lease: Duration) -> Result<Outcome, Error> {
         let is_success = facts.response.as_ref().is_some_and(|response| (200..300).contains(&response.status));
-        let is_call = |header: &v1::Header| header.name == "content-type" && header.value.starts_with(b"application/grpc");
+        let is_call =
+            |header: &v1::Header| header.name == "content-type" && header.value.starts_with(b"application/grpc");
         let needs_sender = !is_success || facts.response.iter().flat_map(|response| &response.headers).any(is_call);
         let call = Call::End(Box::new(v1::EndRequest {
             tenant: self.id.tenant.clone(),
@@ -48,7 +51,9 @@ impl Grant {
             ..facts.clone()
         }));
         let answer = self.client.call_borrowed(&call, self.call_options()).await?.response;
-        let Answer::End(v1::EndResponse { outcome: Some(outcome), epoch }) = answer else { return Err(unknown_outcome()) };
+        let Answer::End(v1::EndResponse { outcome: Some(outcome), epoch }) = answer else {
+            return Err(unknown_outcome());
+        };
         let release = match &outcome {
             Outcome::Stored(stored) => {
                 self.keep_for_failover(&call, epoch, stored.expires_at_unix_ms);

@@ -385,7 +385,9 @@ async fn unary_call(mut client: GrpcClient, call: Call) -> Result<Answer, SendEr
         }
         Call::Lookup(request) => client.lookup(traced(request)).await.map(|answer| Answer::Lookup(answer.into_inner())),
         Call::End(request) => client.end(traced(*request)).await.map(|answer| Answer::End(answer.into_inner())),
-        Call::Withdraw(request) => client.withdraw(traced(request)).await.map(|answer| Answer::Withdraw(answer.into_inner())),
+        Call::Withdraw(request) => {
+            client.withdraw(traced(request)).await.map(|answer| Answer::Withdraw(answer.into_inner()))
+        }
         Call::Keep(request) => client.keep(traced(*request)).await.map(|answer| Answer::Keep(answer.into_inner())),
         Call::Peek(request) => client.peek(traced(request)).await.map(|answer| Answer::Peek(answer.into_inner())),
         Call::Claim(request) => client.claim(traced(request)).await.map(|answer| Answer::Claim(answer.into_inner())),

@@ -118,13 +118,21 @@ enum Kind {
 impl Kind {
     fn of(call: &Call, is_new_request: bool) -> Self {
         match call {
-            Call::End(_) | Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Keep(_) => {
-                Self::OfGrant
-            }
+            Call::End(_)
+            | Call::Complete(_)
+            | Call::Release(_)
+            | Call::Extend(_)
+            | Call::Checkpoint(_)
+            | Call::Keep(_) => Self::OfGrant,
             // The places of new calls may all be taken by Reserves that hang.
             Call::Peek(_) if !is_new_request => Self::OfGrant,
             Call::Reserve(reserve) if reserve.wait_ms.is_some() => Self::WaitsForAttempt,
-            Call::Reserve(_) | Call::Withdraw(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_) => Self::New,
+            Call::Reserve(_)
+            | Call::Withdraw(_)
+            | Call::Lookup(_)
+            | Call::Peek(_)
+            | Call::Claim(_)
+            | Call::Resolve(_) => Self::New,
         }
     }
 }

@@ -95,7 +95,14 @@ impl Reserve {
     /// Creates a request for a tenant's key. Add a fingerprint with [`Reserve::digest`] or [`Reserve::request`].
     pub fn new(tenant: impl Into<String>, key: impl Into<String>) -> Self {
         let request = v1::ReserveRequest { tenant: tenant.into(), key: key.into(), ..v1::ReserveRequest::default() };
-        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false, fails_open: false, headers: None }
+        Self {
+            request,
+            wait: Duration::ZERO,
+            fails_closed: false,
+            is_new_request: false,
+            fails_open: false,
+            headers: None,
+        }
     }
 
     /// Sets the fingerprint to a digest that the application computed, such as a SHA-256: 1 to 64 bytes.

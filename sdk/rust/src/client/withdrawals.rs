@@ -18,10 +18,10 @@ use super::call::{CallOptions, CallResponse};
 use super::clock::Moment;
 use super::error::{Certainty, Error, codes};
 use super::{Client, Inner, UpdateOutcome};
+use crate::proto::v1;
 use crate::proto::v1::reserve_response::Outcome;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
-use crate::proto::v1;
 
 /// As many as a client can have in flight: they may all fail together.
 const MAX_RESERVES: usize = 16_384;

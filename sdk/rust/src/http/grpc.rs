@@ -28,7 +28,11 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 /// Returns true for the headers of a gRPC-Web call or of its response.
 pub(crate) fn is_grpc_web(headers: &HeaderMap) -> bool {
     let name = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(['+', ';']).next());
-    name.is_some_and(|name| ["application/grpc-web", "application/grpc-web-text"].iter().any(|known| known.eq_ignore_ascii_case(name.trim())))
+    name.is_some_and(|name| {
+        ["application/grpc-web", "application/grpc-web-text"]
+            .iter()
+            .any(|known| known.eq_ignore_ascii_case(name.trim()))
+    })
 }
 
 /// Returns the end of the first message in a partial body, prefix included; `None` if the message is incomplete.

@@ -97,7 +97,6 @@ impl Profile {
             Self::Oasis => StatusCode::PRECONDITION_FAILED,
         }
     }
-
 }
 
 #[cfg(test)]

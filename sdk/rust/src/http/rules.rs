@@ -235,8 +235,7 @@ impl Rules {
     #[must_use]
     pub fn with_key_source(mut self, key_source: KeySource) -> Self {
         if key_source.is_webhook() {
-            self =
-                self.with_retention(WEBHOOK_RETENTION).with_max_request_bytes(MAX_BODY_BYTES);
+            self = self.with_retention(WEBHOOK_RETENTION).with_max_request_bytes(MAX_BODY_BYTES);
         }
         Self { key_source, ..self }
     }

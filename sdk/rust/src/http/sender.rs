@@ -46,8 +46,14 @@ pub(crate) fn is_secret_word(word: &str) -> bool {
         || word.ends_with("token")
         || word.ends_with("key")
         || matches!(word, "assertion" | "bearer" | "bypass" | "cookie" | "credential" | "credentials" | "hmac" | "jwt")
-        || matches!(word, "login" | "macaroon" | "oidc" | "otp" | "pass" | "passcode" | "passphrase" | "passwd" | "password")
-        || matches!(word, "payment" | "pin" | "pwd" | "sc" | "secret" | "session" | "sessionid" | "sig" | "signature" | "totp")
+        || matches!(
+            word,
+            "login" | "macaroon" | "oidc" | "otp" | "pass" | "passcode" | "passphrase" | "passwd" | "password"
+        )
+        || matches!(
+            word,
+            "payment" | "pin" | "pwd" | "sc" | "secret" | "session" | "sessionid" | "sig" | "signature" | "totp"
+        )
 }
 
 /// The headers and cookies that may identify the sender.
@@ -89,7 +95,8 @@ pub(crate) fn of_request(key: &str, uri: &Uri, headers: &HeaderMap, caller: Opti
         let hash = Sha256::new_with_prefix(b"holdfast caller v2\0").chain_update(key).chain_update([0]);
         hash.chain_update(name).chain_update([0]).chain_update(value).finalize().into_iter().take(8).collect()
     };
-    let field = |(name, values): (String, Vec<&[u8]>)| v1::SenderField { digest: digest(&name, &join(&name, &values)), name };
+    let field =
+        |(name, values): (String, Vec<&[u8]>)| v1::SenderField { digest: digest(&name, &join(&name, &values)), name };
     v1::Sender {
         fields: fields(headers).into_iter().map(field).collect(),
         caller: caller.map(|id| digest(":caller", id.as_bytes())).unwrap_or_default(),
@@ -101,7 +108,10 @@ pub(crate) fn of_request(key: &str, uri: &Uri, headers: &HeaderMap, caller: Opti
 pub(crate) fn joint_digest(key: &str, headers: &HeaderMap, names: &[String]) -> Bytes {
     let mut joined = Fields::new();
     for (name, values) in fields(headers).into_iter().filter(|(name, _)| names.contains(name)) {
-        joined.entry(if name.starts_with(COOKIE_FIELD) { COOKIE.to_string() } else { name }).or_default().extend(values);
+        joined
+            .entry(if name.starts_with(COOKIE_FIELD) { COOKIE.to_string() } else { name })
+            .or_default()
+            .extend(values);
     }
     joined.get_mut(COOKIE.as_str()).into_iter().for_each(|cookies| cookies.sort_unstable());
     let mut hash = Sha256::new_with_prefix(b"holdfast caller v1\0").chain_update(key);
@@ -155,8 +165,12 @@ mod tests {
             }
             let key = case["key"].as_str().unwrap();
             let sender = of_request(key, &Uri::from_static("/"), &headers, case["named"].as_str());
-            let fields: BTreeMap<_, _> = sender.fields.iter().map(|one| (&one.name, hex::encode(&one.digest))).collect();
-            assert_eq!((&json!(fields), &sender.host[..]), (&case["fields"], case["host"].as_str().unwrap().as_bytes()));
+            let fields: BTreeMap<_, _> =
+                sender.fields.iter().map(|one| (&one.name, hex::encode(&one.digest))).collect();
+            assert_eq!(
+                (&json!(fields), &sender.host[..]),
+                (&case["fields"], case["host"].as_str().unwrap().as_bytes())
+            );
             assert_eq!(hex::encode(&sender.caller), case["caller"].as_str().unwrap_or_default(), "{case}");
             assert_eq!(case["joint_digest"], hex::encode(joint_digest(key, &headers, &texts(&case["digest_fields"]))));
         }

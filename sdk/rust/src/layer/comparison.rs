@@ -84,7 +84,13 @@ pub(super) struct ReserveInput {
 }
 
 impl ReserveInput {
-    pub(super) fn new(tenant: String, key: KeyHeader, compared: ComparedRequest, caller: Option<String>, rules: &Rules) -> Self {
+    pub(super) fn new(
+        tenant: String,
+        key: KeyHeader,
+        compared: ComparedRequest,
+        caller: Option<String>,
+        rules: &Rules,
+    ) -> Self {
         // The scope of a webhook is the name of its endpoint, and says nothing about the caller.
         let is_shared = rules.has_shared_keys() || (key.key.is_scoped() && !rules.key_source().is_webhook());
         Self { tenant, key, compared, caller, is_shared, _taken: None }
@@ -191,7 +197,9 @@ impl ReserveInput {
         let sender = match endpoint.rules.key_source().work_kind() {
             WorkKind::UnverifiedWebhook => None,
             WorkKind::SignedWebhook => Some(sender::of_host(uri, headers)),
-            WorkKind::Unspecified | WorkKind::Job => Some(sender::of_request(self.key.key.as_str(), uri, headers, self.caller.as_deref())),
+            WorkKind::Unspecified | WorkKind::Job => {
+                Some(sender::of_request(self.key.key.as_str(), uri, headers, self.caller.as_deref()))
+            }
         };
         if let Some(sender) = sender {
             reserve = reserve.sender(sender, Arc::clone(headers), self.is_shared);

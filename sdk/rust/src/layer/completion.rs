@@ -112,8 +112,12 @@ impl ExecutedRequest {
             Content::Whole(body) => (body.clone(), of_request, of_request.map(|_| Sha256::digest(body).into())),
             Content::Unavailable(why, sha256) => (Bytes::new(), Some(why), sha256),
         };
-        let response =
-            crate::http::Response { status: head.status, headers: head.headers.clone(), body, trailers: trailers.cloned() };
+        let response = crate::http::Response {
+            status: head.status,
+            headers: head.headers.clone(),
+            body,
+            trailers: trailers.cloned(),
+        };
         let mut stored = encode_response(&response, rules);
         if unavailable.is_none() {
             shared.warnings.check_stored_headers(name, &head.headers, rules);
@@ -187,7 +191,8 @@ impl ExecutedRequest {
         self.add_headers(Status::Executed, Some(&stored), &mut parts);
         // If the caller has gone, this drops the response now instead of after the wait for its end.
         drop(caller.send(Ok(Ok(Response::from_parts(parts, body.observed_by(watch))))));
-        let is_done = ending.facts.disposition() == v1::Disposition::Stored || (has_length && why == Unavailable::SizeExceeded);
+        let is_done =
+            ending.facts.disposition() == v1::Disposition::Stored || (has_length && why == Unavailable::SizeExceeded);
         // A request that is done is recorded while its lease runs, however slowly its caller reads.
         let patience = if is_done { self.until.since(Moment::now()) } else { Duration::MAX };
         let ended = tokio::time::timeout(patience, with_keepalive(&self.grant, self.until, ended)).await;

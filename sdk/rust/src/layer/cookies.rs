@@ -22,7 +22,9 @@ pub(super) fn add(envelope: Envelope, headers: &HeaderMap, rules: &Rules, reques
         return envelope;
     }
     let cookies = headers.get_all(SET_COOKIE).iter().map(|value| Bytes::copy_from_slice(value.as_bytes()));
-    cookies.fold(envelope.header(OWNER, named_owner(request).unwrap_or_else(|| owner(request))), |envelope, cookie| envelope.header(COOKIE, cookie))
+    cookies.fold(envelope.header(OWNER, named_owner(request).unwrap_or_else(|| owner(request))), |envelope, cookie| {
+        envelope.header(COOKIE, cookie)
+    })
 }
 
 /// Returns the stored cookies, if this request may have them.

@@ -11,7 +11,8 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Envelope, Error, Grant, codes};
 use crate::http::{
-    Disposition, Grace, Interruption, OnFailure, Rules, TRAILER_PREFIX, TriedBefore, grpc, is_credential, is_never_stored,
+    Disposition, Grace, Interruption, OnFailure, Rules, TRAILER_PREFIX, TriedBefore, grpc, is_credential,
+    is_never_stored,
 };
 use crate::proto::v1;
 use crate::proto::v1::end_response::Outcome;
@@ -87,7 +88,8 @@ impl Ending {
                 name == header::SERVER || !(is_never_stored(name.as_str()) || is_credential(name.as_str()))
             };
             let headers = head.headers.iter().map(|(name, value)| ("", name, value));
-            let lines = headers.chain(trailers.into_iter().flatten().map(|(name, value)| (TRAILER_PREFIX, name, value)));
+            let lines =
+                headers.chain(trailers.into_iter().flatten().map(|(name, value)| (TRAILER_PREFIX, name, value)));
             let lines = lines.filter(|(_, name, value)| may_leave(name) && value.len() <= MAX_VALUE_BYTES);
             let lines = lines.map(|(prefix, name, value)| v1::Header {
                 name: format!("{prefix}{name}"),

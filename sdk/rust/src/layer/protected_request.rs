@@ -249,16 +249,8 @@ where
         // Also while the rest of an upload stalls: a retry would run, and the handler could still get that rest.
         let result = with_keepalive(&grant, until, execution).await;
         let Self { endpoint, input: question, unavailable, passed, .. } = self;
-        let executed = ExecutedRequest {
-            endpoint,
-            question,
-            grant,
-            until,
-            epoch,
-            unavailable,
-            progress: passed,
-            received,
-        };
+        let executed =
+            ExecutedRequest { endpoint, question, grant, until, epoch, unavailable, progress: passed, received };
         match result {
             Ok(Ok(response)) => {
                 if let Some(late) = executed.finish(response, answer).await {

@@ -66,7 +66,8 @@ where
 
 /// The ending as far as the head of a response shows it.
 fn ending_of(endpoint: &Endpoint, head: &http::response::Parts) -> Ending {
-    let mut ending = Ending::new(&endpoint.rules, Moment::now().plus(endpoint.rules.work_limit())).stated(&head.extensions);
+    let mut ending =
+        Ending::new(&endpoint.rules, Moment::now().plus(endpoint.rules.work_limit())).stated(&head.extensions);
     ending.set_response(Envelope::new(head.status.as_u16(), Bytes::new()), head, None);
     Unavailable::SizeExceeded.as_str().clone_into(&mut ending.facts.unavailable);
     ending
@@ -124,7 +125,10 @@ async fn follow_grant(grant: &Grant, work_limit: Duration, ending: oneshot::Rece
     }
     let until = Moment::now().plus(work_limit);
     let Ok(ending) = with_keepalive(grant, until, ending).await else { return Verdict::Died };
-    grant.end(&ending.facts, ending.grace()).await.map_or(Verdict::Unseen, |decided| Verdict::Answered(status_of(Some(&decided))))
+    grant
+        .end(&ending.facts, ending.grace())
+        .await
+        .map_or(Verdict::Unseen, |decided| Verdict::Answered(status_of(Some(&decided))))
 }
 
 /// Returns the key that represents an observed one. It contains a digest, so its length is valid, and no client uses it

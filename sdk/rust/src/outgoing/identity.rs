@@ -49,14 +49,18 @@ mod tests {
 
     #[test]
     fn a_new_token_or_signature_of_one_caller_is_the_same_identity() {
-        let jwt = |claims: &str| identity(&[("authorization", &format!("Bearer e30.{}.s", URL_SAFE_NO_PAD.encode(claims)))]);
+        let jwt =
+            |claims: &str| identity(&[("authorization", &format!("Bearer e30.{}.s", URL_SAFE_NO_PAD.encode(claims)))]);
         assert_eq!(jwt(r#"{"sub":"ada","jti":1}"#), jwt(r#"{"jti":2,"sub":"ada"}"#));
         for other in [r#"{"sub":"bob"}"#, r#"{"sub":"ada","org_id":"2"}"#] {
             assert_ne!(jwt(r#"{"sub":"ada"}"#), jwt(other));
         }
         assert_ne!(jwt(r#"{"jti":1}"#), jwt(r#"{"jti":2}"#), "a token without a subject names nobody");
         let signed = |id: &str, at: &str| {
-            identity(&[("authorization", &format!("AWS4-HMAC-SHA256 Credential={id}/{at}/eu, Signature={at}")), ("x-amz-date", at)])
+            identity(&[
+                ("authorization", &format!("AWS4-HMAC-SHA256 Credential={id}/{at}/eu, Signature={at}")),
+                ("x-amz-date", at),
+            ])
         };
         assert_eq!(signed("A", "1"), signed("A", "2"));
         assert_ne!(signed("A", "1"), signed("B", "1"));

@@ -2,7 +2,11 @@
 //! calls are recorded.
 
 mod decisions;
+mod endings;
 mod queries;
+#[expect(dead_code, unreachable_pub, reason = "the store's own rule, of which this region needs only a part")]
+#[path = "../../../../src/rules/ending/mod.rs"]
+mod rule;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -55,7 +59,7 @@ pub(crate) enum Fault {
     Unavailable,
     /// Refuses requests for the topology in that way too, as only the mock in an application's test does.
     FakesOutage,
-    /// Refuses only Complete calls.
+    /// Refuses only Complete and End.
     RefusesCompletions,
     /// Refuses envelopes with a body.
     RefusesBodies,
@@ -73,6 +77,7 @@ pub(crate) struct ReceivedCall {
 /// The state that the nodes share.
 #[derive(Debug, Default)]
 struct World {
+    releases: usize,
     faults: BTreeMap<u64, Fault>,
     /// The faults of the next calls on any node. They come before `faults`.
     next_faults: VecDeque<Fault>,
@@ -116,6 +121,8 @@ struct Key {
     /// The fingerprint of the request; `None` matches every request.
     fingerprint: Option<Bytes>,
     checkpoint: Option<v1::CheckpointData>,
+    /// What the last Reserve has said.
+    is_repeatable: bool,
 }
 
 /// A simulated region.
@@ -293,9 +300,9 @@ impl Region {
         self.received().into_iter().filter_map(reserve).collect()
     }
 
-    /// Returns the number of Release calls.
+    /// Returns how often a key was released.
     pub(crate) fn releases(&self) -> usize {
-        self.received().iter().filter(|arrived| matches!(arrived.call, Call::Release(_))).count()
+        self.world().releases
     }
 
     pub(crate) fn topology_requests(&self) -> usize {
@@ -368,7 +375,7 @@ impl Server {
             Fault::Overloaded => return failure("overloaded", 10, 0),
             Fault::LeaderOverloaded(leader) => return failure("overloaded", 60_000, leader),
             Fault::Unavailable | Fault::FakesOutage => return failure("store-unavailable", 100, 0),
-            Fault::RefusesCompletions if matches!(call, Call::Complete(_)) => {
+            Fault::RefusesCompletions if matches!(call, Call::Complete(_) | Call::End(_)) => {
                 return failure("store-unavailable", 10, 0);
             }
             Fault::RefusesBodies if has_body(&call) => return failure("envelope-too-large", 0, 0),
@@ -536,6 +543,8 @@ macro_rules! calls {
 calls! {
     reserve Reserve ReserveRequest ReserveResponse;
     complete Complete CompleteRequest CompleteResponse;
+    end End EndRequest EndResponse;
+    withdraw Withdraw ReserveRequest WithdrawResponse;
     release Release ReleaseRequest ReleaseResponse;
     extend Extend ExtendRequest ExtendResponse;
     checkpoint Checkpoint CheckpointRequest CheckpointResponse;

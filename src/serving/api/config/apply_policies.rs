@@ -48,7 +48,8 @@ pub(in crate::serving::api) async fn apply(
     let region = services.router.region();
     let (config, unnamed) = (region.cluster_config(), region.config().unnamed_severity());
     if ignores_fields && !config.version.has_owner_fields() {
-        let text = "caller_ignores needs version 18 of the cluster: finish the upgrade with `holdfast ctl upgrade finish`";
+        let text =
+            "caller_ignores needs version 18 of the cluster: finish the upgrade with `holdfast ctl upgrade finish`";
         return Err(invalid_request(InvalidInput::Policies(text.to_owned())));
     }
     // If the files were compared with another revision, the proposal is refused for that reason.

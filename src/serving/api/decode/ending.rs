@@ -44,7 +44,11 @@ pub(in crate::serving::api) fn end(mut request: v1::EndRequest, max_body_bytes: 
     if let Some(response) = request.response.take() {
         let status = u16::try_from(response.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
         let Some(status) = status.filter(|status| status.as_u16() < 600) else {
-            return Err(invalid(Code::EnvelopeInvalid, "response.status", "the status is not an http status: send 100 to 599"));
+            return Err(invalid(
+                Code::EnvelopeInvalid,
+                "response.status",
+                "the status is not an http status: send 100 to 599",
+            ));
         };
         let lines = response.headers.iter().chain(request.other_headers.iter().take(limits::MAX_HEADERS));
         let headers: Vec<_> = lines.map(|header| (header.name.as_str(), header.value.as_ref())).collect();
@@ -52,7 +56,8 @@ pub(in crate::serving::api) fn end(mut request: v1::EndRequest, max_body_bytes: 
         let reported = Response { status: status.as_u16(), headers: &headers, body };
         facts.reply = Some(Reply::read(reported, &request.received_statuses));
         redirect = head_of_redirect(&response, reported);
-        let of_request = response.headers.iter().find(|header| header.name == REQUEST_SHA256).map(|header| header.value.clone());
+        let of_request =
+            response.headers.iter().find(|header| header.name == REQUEST_SHA256).map(|header| header.value.clone());
         let whole = unavailable.is_none().then(|| validate::envelope(response, max_body_bytes).ok()).flatten();
         envelope = Some(whole.unwrap_or_else(|| {
             let why = *unavailable.get_or_insert(Unavailable::SizeExceeded);
@@ -78,7 +83,11 @@ pub(in crate::serving::api) fn end(mut request: v1::EndRequest, max_body_bytes: 
 fn stated_facts(request: &v1::EndRequest) -> Result<Facts, ApiError> {
     let most = limits::MAX_LISTED_STATUSES;
     if request.statuses.len().max(request.received_statuses.len()) > most {
-        return Err(invalid(Code::InputInvalid, "statuses", format!("a list of statuses is too long: send at most {most}")));
+        return Err(invalid(
+            Code::InputInvalid,
+            "statuses",
+            format!("a list of statuses is too long: send at most {most}"),
+        ));
     }
     let listed = request.statuses.iter().filter_map(|status| u16::try_from(*status).ok());
     Ok(Facts {

@@ -9,7 +9,12 @@ use crate::rules::caller::{Caller, Field, Sender};
 use crate::serving::api::error::{ApiError, Code};
 
 /// The caller of a Reserve. That of a signed webhook is only a host name, and keeps the form that every release has.
-pub(super) fn caller(message: v1::Sender, key: &RecordKey, kind: i32, request: Option<&v1::Request>) -> Result<Caller, ApiError> {
+pub(super) fn caller(
+    message: v1::Sender,
+    key: &RecordKey,
+    kind: i32,
+    request: Option<&v1::Request>,
+) -> Result<Caller, ApiError> {
     let mut sender = parse(message)?;
     if kind == i32::from(v1::WorkKind::SignedWebhook)
         && let Ok(digest) = sender.as_digest(key.key.as_str())
@@ -46,6 +51,7 @@ fn field(v1::SenderField { name, digest: bytes }: v1::SenderField) -> Result<Fie
 }
 
 fn digest<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], ApiError> {
-    let wrong = |_| invalid(Code::InputInvalid, field, format!("a digest in {field} has {} bytes: send {N}", bytes.len()));
+    let wrong =
+        |_| invalid(Code::InputInvalid, field, format!("a digest in {field} has {} bytes: send {N}", bytes.len()));
     bytes.try_into().map_err(wrong)
 }

@@ -96,7 +96,8 @@ async fn forwarded_calls_on_a_grant_have_the_same_responses_as_local_ones() {
     let checkpoint = v1::CheckpointData { name: "half".into(), data: vec![1, 2].into() };
     assert_eq!(found.record.unwrap().checkpoint, Some(checkpoint));
 
-    let complete = CompleteCall { key: key("a"), token, envelope: envelope(), retention_ms: Some(90_000) };
+    let complete =
+        CompleteCall { key: key("a"), token, envelope: envelope(), retention_ms: Some(90_000), claims: None };
     for recorded in [v1::Recorded::Answer, v1::Recorded::Repeated] {
         let complete_response::Outcome::Completed(completed) = served(&node, &complete).await.outcome.unwrap();
         assert_eq!(completed.recorded(), recorded);
@@ -201,7 +202,8 @@ async fn many_calls_are_served_at_a_time_and_the_stream_ends_with_the_last_answe
     );
     let mut replies = std::pin::pin!(replies.flat_map(|reply| stream::iter(reply.unwrap().answers)));
     let answers: Vec<_> = replies.as_mut().take(600).collect().await;
-    served(&node, &CompleteCall { key: key("running"), token, envelope: envelope(), retention_ms: None }).await;
+    served(&node, &CompleteCall { key: key("running"), token, envelope: envelope(), retention_ms: None, claims: None })
+        .await;
     let rest: Vec<_> = replies.map(|last| last.answer.unwrap().id).collect().await;
     assert_eq!(rest, [1], "the waiting call is answered last");
     let granted = |answer: &&ForwardAnswer| match answer.answer.as_ref().and_then(|answer| answer.answer.as_ref()) {

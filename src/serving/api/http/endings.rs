@@ -184,7 +184,8 @@ pub(super) async fn withdraw(State(app): AppState, caller: Caller, request: Requ
     let received = clock::monotonic();
     let body: requests::ReserveRequest = extract::parse_call(request).await?;
     let input = decode::reserve(caller.authorize(body.into_message()?)?, received)?;
-    let v1::WithdrawResponse { completed, epoch } = crate::serving::api::withdraw::withdraw(&app.router, input, None).await?;
+    let v1::WithdrawResponse { completed, epoch } =
+        crate::serving::api::withdraw::withdraw(&app.router, input, None).await?;
     KeyResponse::new(Some(WithdrawAnswer { completed }), epoch, &app.router)
 }
 
@@ -197,7 +198,11 @@ impl EndRequest {
             token: self.token,
             kind: WorkKind::into_message(self.kind),
             response: self.response.map(|JsonObject(envelope)| envelope.into_message()).transpose()?,
-            other_headers: requests::headers(self.other_headers.unwrap_or_default(), Code::EnvelopeInvalid, "other_headers")?,
+            other_headers: requests::headers(
+                self.other_headers.unwrap_or_default(),
+                Code::EnvelopeInvalid,
+                "other_headers",
+            )?,
             unavailable: match self.unavailable {
                 None => String::new(),
                 Some(Unavailable::SizeExceeded) => "size-exceeded".to_owned(),

@@ -509,7 +509,11 @@ fn nonce(text: Option<&str>) -> Result<Bytes, ApiError> {
     }
 }
 
-pub(super) fn headers(pairs: Vec<(String, String)>, code: Code, field: &'static str) -> Result<Vec<v1::Header>, ApiError> {
+pub(super) fn headers(
+    pairs: Vec<(String, String)>,
+    code: Code,
+    field: &'static str,
+) -> Result<Vec<v1::Header>, ApiError> {
     pairs
         .into_iter()
         .enumerate()

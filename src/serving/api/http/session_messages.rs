@@ -166,8 +166,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
             extract::parse_object::<requests::ResolveRequest>(body, true, &mut Vec::new())?.into_message()?,
         ),
         _ => {
-            let detail =
-                "the methods are reserve, end, withdraw, complete, release, extend, checkpoint, keep, claim, resolve, lookup and peek";
+            let detail = "the methods are reserve, end, withdraw, complete, release, extend, checkpoint, keep, claim, resolve, lookup and peek";
             return Err(ApiError::Input { code: Code::InputInvalid, field: "method", detail: detail.to_owned() });
         }
     })

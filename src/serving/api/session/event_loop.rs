@@ -279,10 +279,13 @@ fn head_of(call: &v1::SessionCall, message: Bytes, received: Monotonic, decided_
     let may_wait = matches!(&call.call, Some(Call::Reserve(reserve)) if reserve.wait_ms() > 0);
     let is_reserve = matches!(call.call, Some(Call::Reserve(_)));
     let is_new = match call.call {
-        Some(Call::Reserve(_) | Call::Withdraw(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_)) => !may_wait,
-        Some(Call::End(_) | Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Keep(_)) | None => {
-            false
-        }
+        Some(
+            Call::Reserve(_) | Call::Withdraw(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_),
+        ) => !may_wait,
+        Some(
+            Call::End(_) | Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Keep(_),
+        )
+        | None => false,
     };
     let (id, timeout_ms) = (call.id, call.timeout_ms);
     CallHead { id, message, promised_bytes: 0, may_wait, is_reserve, is_new, decided_before, received, timeout_ms }

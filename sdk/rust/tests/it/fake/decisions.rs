@@ -37,7 +37,17 @@ impl World {
                 let outcome = Some(v1::complete_response::Outcome::Completed(completed));
                 Answer::Complete(v1::CompleteResponse { outcome, epoch })
             }
+            Call::End(request) => Answer::End(v1::EndResponse { outcome: Some(self.end(&request)), epoch }),
+            Call::Withdraw(request) => {
+                let key = self.keys.get(&request.key);
+                let completed = key.is_some_and(|key| key.envelope.is_some());
+                if key.is_some_and(|key| key.held && key.nonce == request.nonce) {
+                    self.apply(Call::Release(v1::ReleaseRequest { key: request.key, ..Default::default() }));
+                }
+                Answer::Withdraw(v1::WithdrawResponse { completed, epoch })
+            }
             Call::Release(request) => {
+                self.releases += 1;
                 if let Some(key) = self.keys.get_mut(&request.key) {
                     // A released key is new: the next request may be a different one.
                     (key.held, key.fingerprint) = (false, None);
@@ -146,7 +156,8 @@ impl World {
         let checkpoint = before.and_then(|key| key.checkpoint.clone());
         let granted =
             v1::Granted { checkpoint: checkpoint.clone(), ..self.grant(sequence, self.earlier_attempts + 1, false) };
-        let key = Key { nonce: request.nonce.to_vec(), sequence, held: true, envelope: None, fingerprint, checkpoint };
+        let (nonce, is_repeatable) = (request.nonce.to_vec(), request.repeatable);
+        let key = Key { nonce, sequence, held: true, envelope: None, fingerprint, checkpoint, is_repeatable };
         self.keys.insert(request.key.clone(), key);
         Outcome::Granted(granted)
     }

@@ -5,8 +5,8 @@ use holdfast_client::proto::v1;
 
 use super::{
     Checkpoint, CheckpointAnswer, ClaimAnswer, Claimed, CompleteAnswer, Delivery, Envelope, Epoch, Event, ExtendAnswer,
-    FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, PeekAnswer, Recorded, ReleaseAnswer, Replay, ReserveAnswer,
-    ResolveAnswer, StatusAnswer, TopologyAnswer, TopologyNode,
+    FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, PeekAnswer, Recorded, ReleaseAnswer, Replay,
+    ReserveAnswer, ResolveAnswer, StatusAnswer, TopologyAnswer, TopologyNode,
 };
 use crate::base::ids::RecordKey;
 use crate::base::telemetry;

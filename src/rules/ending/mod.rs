@@ -5,12 +5,13 @@
 //!
 //! * `reply`: reads what a response says about its request.
 //! * `statuses`: the statuses that a policy names.
+//!
+//! The tests of the Rust client compile this folder into their stand-in for the store, so it uses no other module. Its
+//! tests with policies are in `policy/ending_tests.rs`.
 
 mod grpc;
 pub(crate) mod reply;
 pub mod statuses;
-#[cfg(test)]
-mod tests;
 
 use holdfast_client::http::{Disposition, OnFailure, OnLapse};
 
@@ -183,7 +184,11 @@ pub(crate) fn retries(terms: Terms<'_>) -> Vec<RetryGets> {
         Ending::StoredFailure => RetryGets::UnknownOutcome,
         Ending::Failed | Ending::Lapses => RetryGets::FlaggedRun,
     };
-    cases.iter().map(|facts| decide(facts, terms)).flat_map(|ending| [retry(ending, true), retry(ending, false)]).collect()
+    cases
+        .iter()
+        .map(|facts| decide(facts, terms))
+        .flat_map(|ending| [retry(ending, true), retry(ending, false)])
+        .collect()
 }
 
 /// The ending of an attempt whose program has chosen none.
@@ -192,7 +197,9 @@ fn unstated(facts: &Facts, terms: Terms<'_>) -> Ending {
     match (facts.interruption, facts.reply) {
         (None, Some(reply)) => of_reply(reply, facts, terms),
         // A size limit in front of the handler also breaks the body, and every retry gets its 413.
-        (Some(Interruption::Upload), Some(reply)) if reply.status == 413 || reply.is_call => of_reply(reply, facts, terms),
+        (Some(Interruption::Upload), Some(reply)) if reply.status == 413 || reply.is_call => {
+            of_reply(reply, facts, terms)
+        }
         // The response is no answer to the whole request, and the part that was read may have had effects.
         (None | Some(Interruption::Upload), _) if runs_again => Ending::Failed,
         (None | Some(Interruption::Upload | Interruption::Timeout | Interruption::Disconnect), _) => Ending::Lapses,

@@ -1,13 +1,12 @@
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
+//! What each ending does to a key under real policies.
+
+use holdfast_client::http::{Disposition, OnFailure};
 use serde_json::{Map, Value, json};
 
-use super::reply::Response;
-use super::*;
-use crate::rules::policy::contract::Contract;
-use crate::rules::policy::document::Document;
+use super::contract::Contract;
+use super::document::Document;
+use crate::rules::ending::reply::{Reply, Response};
+use crate::rules::ending::{Credentials, Ending, Facts, Work, cause, decide};
 
 const ENDINGS: [(&str, Ending); 6] = [
     ("stored", Ending::Stored),
@@ -63,7 +62,8 @@ fn endings_of(row: &Value) -> Value {
     let mut all = Map::new();
     for (name, wanted) in ENDINGS {
         let statuses: Vec<u16> = (100..600).filter(|status| ending(*status) == wanted).collect();
-        let ranges: Vec<_> = statuses.chunk_by(|a, b| a + 1 == *b).map(|run| json!([run[0], run[run.len() - 1]])).collect();
+        let ranges: Vec<_> =
+            statuses.chunk_by(|a, b| a + 1 == *b).map(|run| json!([run[0], run[run.len() - 1]])).collect();
         if !ranges.is_empty() {
             all.insert(name.to_owned(), ranges.into());
         }
@@ -82,7 +82,6 @@ fn each_status_ends_its_key_as_the_vectors_say() {
     let wrong = rows.filter(|(_, row)| endings_of(row) != row["endings"]);
     let wrong: Vec<_> = wrong.map(|(number, row)| format!("row {number} has {}", endings_of(row))).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(vectors["grpc_statuses"], json!(grpc::HTTP_STATUSES));
 }
 
 #[test]
@@ -90,7 +89,9 @@ fn no_option_of_a_program_lets_a_failure_run_again_under_a_chosen_hold() {
     for policy in [json!({"severity": "critical"}), json!({"severity": "high", "on_lapse": "hold"})] {
         let contract = contract(&policy);
         for on_failure in [None, Some(OnFailure::Release), Some(OnFailure::Lapse)] {
-            for (statuses, status) in [None, Some(vec![201])].iter().flat_map(|list| [400, 408, 500, 503].map(|one| (list, one))) {
+            for (statuses, status) in
+                [None, Some(vec![201])].iter().flat_map(|list| [400, 408, 500, 503].map(|one| (list, one)))
+            {
                 let reply = Some(reply(status, &[], b""));
                 let facts = Facts { reply, on_failure, statuses: statuses.clone(), ..Facts::default() };
                 let ending = decide(&facts, contract.ending_terms(true));
@@ -119,7 +120,10 @@ fn a_skipped_status_changes_no_other() {
 fn a_refusal_that_the_handler_has_received_is_a_failure() {
     let response = Response { status: 429, headers: &[("retry-after", b"1")], body: None };
     let ending = |received: &[u32]| {
-        decided(&json!({"severity": "high"}), &Facts { reply: Some(Reply::read(response, received)), ..Facts::default() })
+        decided(
+            &json!({"severity": "high"}),
+            &Facts { reply: Some(Reply::read(response, received)), ..Facts::default() },
+        )
     };
     assert_eq!((ending(&[200]), ending(&[200, 429])), (Ending::Released, Ending::StoredFailure));
 }
@@ -139,34 +143,4 @@ fn work_that_may_go_on_or_was_tried_before_is_never_released() {
     assert_eq!((decided(&medium, &going_on), cause(&going_on).as_deref()), (Ending::Lapses, Some("timeout")));
     let released = Facts { disposition: Some(Disposition::Released), was_tried_before: true, ..Facts::default() };
     assert_eq!(decided(&medium, &released), Ending::Lapses);
-}
-
-#[test]
-fn each_response_of_grpc_web_has_the_status_that_the_vectors_say() {
-    let vectors: Value = serde_json::from_str(include_str!("../../../sdk/conformance/vectors/grpc-web.json")).unwrap();
-    for case in vectors["cases"].as_array().unwrap() {
-        let lines: Vec<(String, String)> = serde_json::from_value(case["headers"].clone()).unwrap();
-        let headers: Vec<_> = lines.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-        let read = reply(200, &headers, &STANDARD.decode(case["body_base64"].as_str().unwrap()).unwrap());
-        let expected = case["code"].as_u64().map(|code| grpc::HTTP_STATUSES[code as usize]);
-        assert_eq!(read.is_call.then_some(read.status), expected, "{}", case["name"]);
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-    #[test]
-    fn the_status_of_grpc_web_is_found_after_any_messages_in_both_formats(
-        messages in prop::collection::vec(any::<Vec<u8>>(), 0..4),
-        code in 0..=16_usize,
-    ) {
-        let frame = |flags: u8, data: &[u8]| [&[flags][..], &(data.len() as u32).to_be_bytes(), data].concat();
-        let mut frames: Vec<_> = messages.iter().map(|message| frame(0, message)).collect();
-        frames.push(frame(0x80, format!("grpc-status:{code}\r\n").as_bytes()));
-        let read = grpc::in_frames(&frames.concat()).map(|reply| (reply.status, reply.has_run));
-        prop_assert_eq!(read, Some((grpc::HTTP_STATUSES[code], !messages.is_empty())));
-        let text: String = frames.iter().map(|frame| STANDARD.encode(frame)).collect();
-        prop_assert_eq!(grpc::from_text(text.as_bytes()), Some(frames.concat()));
-    }
 }
