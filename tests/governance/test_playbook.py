@@ -195,12 +195,13 @@ def test_the_playbook_leads_from_a_complaint_to_the_cause(
     assert "| on_lapse | regrant |" in (shop.folder / "later.md").read_text().replace("\\", "")
 
 
-def test_a_route_that_releases_in_spite_of_its_policy(shop: Shop, bank: int, processes: Processes) -> None:
-    start_gateway(shop, bank, processes, shop.write_policy("hold"), 'on_failure = "release"')
+def test_a_route_that_releases_without_a_flag(shop: Shop, bank: int, processes: Processes) -> None:
+    start_gateway(shop, bank, processes, shop.write_policy("regrant"), 'on_failure = "release"')
     shop.charge_twice(500)
     assert shop.findings("order-7") == ["released"]
     assert not shop.scenario_passes("gateway --on-failure release")
-    assert shop.scenario_passes("gateway")
+    shop.write_policy("hold")
+    assert shop.scenario_passes("gateway --on-failure release --policies policies.toml")
 
 
 @pytest.mark.soak

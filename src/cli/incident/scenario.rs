@@ -113,7 +113,11 @@ const fn script(kind: Kind) -> Option<Script> {
 /// a failure, the middleware may also have released a success.
 fn released_statuses(policy: Option<&CompletePolicy>) -> &'static [u16] {
     match policy.map(|policy| &policy.contract) {
-        Some(contract) if contract.on_lapse == OnLapse::Regrant && !contract.statuses.contains(&500) => &[500],
+        Some(contract)
+            if contract.on_lapse == OnLapse::Regrant && !contract.statuses.always_stored().contains(&500) =>
+        {
+            &[500]
+        }
         Some(_) | None => &[500, 201],
     }
 }

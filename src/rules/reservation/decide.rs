@@ -120,7 +120,7 @@ enum Comparison {
 }
 
 fn compare(granted: &Fingerprint, requested: &Fingerprint) -> Comparison {
-    if granted.owner.zip(requested.owner).is_some_and(|(owner, caller)| owner != caller) {
+    if granted.owner.as_ref().zip(requested.owner.as_ref()).is_some_and(|(owner, caller)| owner != caller) {
         return Comparison::OtherCaller;
     }
     if granted.method() != requested.method() {

@@ -9,7 +9,6 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CON
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -198,7 +197,8 @@ async fn ask_login(
         (status, _) if !status.is_success() => Some(Caller::Anonymous),
         (_, LoginId::Header(name)) => Some(named(only_value(&answer.headers, name).map(str::to_owned))),
         (_, LoginId::Member(pointer)) => {
-            let body = Limited::new(body, limits::MAX_LOGIN_RESPONSE_BYTES).collect().await.ok()?.to_bytes();
+            let body =
+                axum::body::to_bytes(axum::body::Body::new(body), limits::MAX_LOGIN_RESPONSE_BYTES).await.ok()?;
             let document: Value = serde_json::from_slice(&body).unwrap_or_default();
             let id = document.pointer(pointer);
             Some(named(id.and_then(|id| id.as_str().map(str::to_owned).or_else(|| Some(id.as_number()?.to_string())))))

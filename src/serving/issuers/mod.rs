@@ -93,7 +93,7 @@ impl Issuers {
     /// The issuers whose URL and audience a token names. There can be several: Kubernetes clusters have the same URL by
     /// default.
     fn named_by(&self, token: &str) -> Result<Vec<&Issuer>, JwtRefusal> {
-        let claims = jwt::unverified_claims(token)?;
+        let claims = unverified_claims(token)?;
         let mut named: Vec<&Issuer> = self.all.iter().map(Arc::as_ref).collect();
         named.retain(|issuer| claims::has_issuer(&claims, &issuer.settings.entry.url));
         if named.is_empty() {

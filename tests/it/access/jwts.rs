@@ -19,13 +19,13 @@ use crate::key_calls::LAPSE_TIMEOUT;
 
 const BIND_SHOP: &str = "token bind shop --issuer test --subject shop --role service --tenant acme";
 
-struct TestKey {
+pub(crate) struct TestKey {
     private: EncodingKey,
-    public: Jwk,
+    pub(crate) public: Jwk,
 }
 
 impl TestKey {
-    fn new(id: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(id: &str) -> anyhow::Result<Self> {
         let private =
             EncodingKey::from_ec_der(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_der());
         let mut public = Jwk::from_encoding_key(&private, Algorithm::ES256)?;
@@ -33,21 +33,21 @@ impl TestKey {
         Ok(Self { private, public })
     }
 
-    fn sign(&self, claims: &Value) -> anyhow::Result<String> {
+    pub(crate) fn sign(&self, claims: &Value) -> anyhow::Result<String> {
         let header = Header { kid: self.public.common.key_id.clone(), ..Header::new(Algorithm::ES256) };
         Ok(jsonwebtoken::encode(&header, claims, &self.private)?)
     }
 }
 
-struct TestIssuer {
-    url: String,
+pub(crate) struct TestIssuer {
+    pub(crate) url: String,
     /// The list of keys that it serves.
     keys: watch::Sender<Value>,
-    server: JoinSet<std::io::Result<()>>,
+    pub(crate) server: JoinSet<std::io::Result<()>>,
 }
 
 impl TestIssuer {
-    async fn start(keys: Value) -> anyhow::Result<Self> {
+    pub(crate) async fn start(keys: Value) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let discovery = json!({ "issuer": url, "jwks_uri": format!("{url}/keys") }).to_string();
@@ -70,7 +70,7 @@ impl TestIssuer {
     }
 
     /// Valid claims of the subject `shop`, with changes. `null` removes a claim.
-    fn claims(&self, changes: Value) -> Value {
+    pub(crate) fn claims(&self, changes: Value) -> Value {
         let valid = json!({ "iss": self.url, "aud": ["holdfast"], "sub": "shop", "exp": now_s() + 3_600 });
         let mut claims = valid.as_object().cloned().unwrap_or_default();
         claims.extend(changes.as_object().cloned().unwrap_or_default());
@@ -79,7 +79,7 @@ impl TestIssuer {
     }
 }
 
-fn now_s() -> u64 {
+pub(crate) fn now_s() -> u64 {
     clock::wall_unix_ms() / 1_000
 }
 

@@ -108,9 +108,9 @@ fn grpc_code(status: tonic::Status) -> String {
 /// A body that has the members which a path requires.
 fn body(target: &str, tenant: &str) -> Value {
     let mut body = match target.trim_start_matches("POST /v1/") {
-        "reserve" | "peek" => json!({ "fingerprint": "aa" }),
+        "reserve" | "peek" | "withdraw" => json!({ "fingerprint": "aa" }),
         "complete" => json!({ "token": "t", "envelope": { "status": 200 } }),
-        "release" => json!({ "token": "t" }),
+        "release" | "end" => json!({ "token": "t" }),
         "extend" => json!({ "token": "t", "lease_ms": 1000 }),
         "checkpoint" => json!({ "token": "t", "checkpoint": { "name": "n" } }),
         "claim" => json!({ "worker": "w" }),

@@ -2,7 +2,7 @@
 //! `cluster` on several. `reads` has the audit of stored data, `jwts` the tokens of an issuer.
 
 pub(crate) mod cluster;
-mod jwts;
+pub(crate) mod jwts;
 mod matrix;
 mod reads;
 mod tokens;

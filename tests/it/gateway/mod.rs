@@ -53,6 +53,7 @@ mod late_responses;
 mod limits;
 mod losses;
 mod malformed_responses;
+mod named_callers;
 mod path_policies;
 mod process;
 mod redelivery;
