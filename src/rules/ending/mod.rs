@@ -130,10 +130,12 @@ pub(crate) fn decide(facts: &Facts, terms: Terms<'_>) -> Ending {
     let ending = match facts.disposition {
         None => unstated(facts, terms),
         Some(Disposition::Released) => Ending::Released,
-        Some(Disposition::Stored) if facts.reply.is_some() && !(facts.exception.is_some() && facts.is_recoverable) => {
-            Ending::Stored
-        }
-        Some(Disposition::Stored | Disposition::Lapses) => Ending::Lapses,
+        Some(Disposition::Stored) => match (facts.reply, facts.interruption) {
+            (None, _) | (_, Some(Interruption::Timeout | Interruption::Disconnect)) => Ending::Lapses,
+            (Some(reply), _) if reply.status >= 500 && facts.exception.is_some() => Ending::StoredFailure,
+            (Some(_), None | Some(Interruption::Upload)) => Ending::Stored,
+        },
+        Some(Disposition::Lapses) => Ending::Lapses,
     };
     match ending {
         Ending::Released | Ending::Refused | Ending::Failed if facts.was_tried_before => Ending::Lapses,

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::contract::Contract;
 use super::document::Document;
 use crate::rules::ending::reply::{Reply, Response};
-use crate::rules::ending::{Credentials, Ending, Facts, Work, cause, decide};
+use crate::rules::ending::{Credentials, Ending, Facts, Interruption, Work, cause, decide};
 
 const ENDINGS: [(&str, Ending); 6] = [
     ("stored", Ending::Stored),
@@ -143,4 +143,14 @@ fn work_that_may_go_on_or_was_tried_before_is_never_released() {
     assert_eq!((decided(&medium, &going_on), cause(&going_on).as_deref()), (Ending::Lapses, Some("timeout")));
     let released = Facts { disposition: Some(Disposition::Released), was_tried_before: true, ..Facts::default() };
     assert_eq!(decided(&medium, &released), Ending::Lapses);
+}
+
+#[test]
+fn the_disposition_stored_hides_no_exception_and_stores_no_broken_response() {
+    let critical = json!({"severity": "critical"});
+    let stored =
+        Facts { disposition: Some(Disposition::Stored), reply: Some(reply(500, &[], b"")), ..Facts::default() };
+    assert_eq!(decided(&critical, &stored), Ending::Stored);
+    assert_eq!(decided(&critical, &Facts { exception: Some("E".to_owned()), ..stored.clone() }), Ending::StoredFailure);
+    assert_eq!(decided(&critical, &Facts { interruption: Some(Interruption::Disconnect), ..stored }), Ending::Lapses);
 }

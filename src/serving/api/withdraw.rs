@@ -11,6 +11,7 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 use super::decode::ParsedReserve;
 use super::error::{ApiError, Code};
 use super::reserve_call;
+use crate::base::limits;
 use crate::region::calls::{GrantCall, LookupCall, ReleaseCall};
 use crate::router::{self, Router};
 
@@ -29,8 +30,10 @@ pub(super) async fn withdraw(
     let (key, until) = (call.key.clone(), router::call_deadline(call.received, timeout, Duration::ZERO));
     // Without the lookup, the Reserve would make a grant where there is none.
     let v1::LookupResponse { record, epoch } = router.call(&LookupCall(key.clone()), until).await?;
-    let state = record.map_or(v1::KeyState::Absent, |record| record.state());
+    let (state, lease_ms) = record.map_or((v1::KeyState::Absent, 0), |record| (record.state(), record.lease_ms));
+    // An End lets a failed attempt lapse with the shortest lease. A release before that would cost its retry the flag.
     if state == v1::KeyState::Held
+        && lease_ms > *limits::LEASE_MS.start()
         && let Some(Outcome::Granted(granted)) = reserve_call::reserve(router, input, timeout).await?.outcome
     {
         router.call(&ReleaseCall(GrantCall { key, token: granted.token }), until).await?;
