@@ -339,7 +339,9 @@ async fn only_a_node_with_every_cluster_key_calls_a_token_invalid() {
         partition: crate::base::ids::PartitionId(0),
     };
     node.region.keys().reserve(&reserve("b"), test_deadline()).await.unwrap();
-    let text = ahead.sign(&key("b"), &grant_of(&node, "b"), None, &granting).unwrap();
+    let text = ahead
+        .sign(&key("b"), &grant_of(&node, "b"), (None, crate::rules::ending::AfterFailure::Held), &granting)
+        .unwrap();
     let release = ReleaseCall(GrantCall { key: key("b"), token: text });
     let refused = node.region.keys().release(&release, test_deadline()).await.unwrap_err();
     assert!(

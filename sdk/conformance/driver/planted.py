@@ -13,6 +13,8 @@ from .wire import Request, Response
 #: What the store answers to calls that succeed.
 _SUCCESS: dict[str, Object] = {
     "extend": {"outcome": "extended", "lease_ms": 2000},
+    "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 4_000_000_000_000},
+    "withdraw": {"completed": False},
     "release": {"outcome": "released"},
     "checkpoint": {"outcome": "checkpointed"},
     "keep": {"kept": True, "acknowledge": False},
@@ -50,9 +52,9 @@ def _answered(does: str, name: str, value: str | None, when: str | None = None) 
     return Bug(does, response=change)
 
 
-def _skipped(does: str, skipped: str) -> Bug:
-    """A call is not sent to the store, and seems to succeed."""
-    return Bug(does, call=lambda name, _: (name, _SUCCESS[name]) if name == skipped else None)
+def _skipped(does: str, *skipped: str) -> Bug:
+    """These calls are not sent to the store, and seem to succeed."""
+    return Bug(does, call=lambda name, _: (name, _SUCCESS[name]) if name in skipped else None)
 
 
 def _call(does: str, changed: str, change: Callable[[Object], object]) -> Bug:
@@ -118,9 +120,14 @@ def _saga_writes(does: str, change: Callable[[Object], object]) -> Bug:
     return _call(does, "checkpoint", lambda call: _saga_state(call["checkpoint"], change))
 
 
+def _as_stored(reply: Object) -> None:
+    reply.pop("first", None)
+    reply.update(_SUCCESS["end"])
+
+
 def _forgets(does: str) -> Bug:
     """The key is released, and its outcome seems to be stored."""
-    return replace(_ended(does, disposition="released"), reply=lambda name, r: name == "end" and r.update(_SUCCESS[name]))
+    return replace(_ended(does, disposition="released"), reply=_reply(does, "end", _as_stored).reply)
 
 
 def _stores(does: str, status: int) -> Bug:
@@ -268,7 +275,7 @@ BUGS: dict[str, Bug] = {
     "wait": _NEVER_WAITS,
     "in-progress": _mount("ignores in_flight", "impatient"),
     "lease-extended": _skipped("does not extend the lease", "extend"),
-    "work-limit": _reply("answers a late attempt with its own response", "end", lambda r: r.update(_SUCCESS["end"])),
+    "work-limit": _reply("answers a late attempt with its own response", "end", _as_stored),
     "hang-up": _skipped("records nothing once the caller has gone", "end"),
     "handler-throws": LOSES_THE_DUPLICATE_FLAG,
     "repeatable": _mount("ignores repeatable", "plain"),
@@ -286,7 +293,7 @@ BUGS: dict[str, Bug] = {
     "grpc-web-held": _ended("releases after a failed call under hold", disposition="released"),
     "grpc-web-replay": _stored("does not store grpc-status", _without_header("grpc-status")),
     "grpc-web-released": _stores("keeps the key of a call that may come again", 200),
-    "failure-repeated": _outcome("lets every failed attempt lapse", "granted", attempt=1),
+    "failure-repeated": _ended("lets a failed attempt keep its lease", disposition="lapses"),
     "failure-released": _mount("ignores on_failure = release", "plain"),
     "failure-lapses": _ended("releases after a 5xx under hold", disposition="released"),
     "failure-option": _mount("ignores on_failure", "plain"),
@@ -304,7 +311,7 @@ BUGS: dict[str, Bug] = {
     ),
     "chosen-headers": _contract("ignores the policy's headers", headers=["content-type", "location"]),
     "response-bodies": _MANGLES_BYTES,
-    "long-response": _stored("stores no digest", _without_header("holdfast-body-sha256")),
+    "long-response": _ended("stores no digest", body_sha256=None),
     "response-memory": _mount("does not count responses", "plain"),
     "response-refused": _stored("cuts a response to fit", lambda stored: stored.update(body_base64="")),
     "streams": _forgets("does not record a stream"),
@@ -340,7 +347,7 @@ BUGS: dict[str, Bug] = {
     "overload": _as_unused("executes a key that is in use", ("in_use",)),
     "overload-webhook": _as_unused("executes an event that was handled", ("replay", "mismatch", "in_use")),
     "credentials-refused": Bug("takes refused credentials for an outage", faults={"store-refuses": "store-down"}),
-    "hang-up-early": _skipped("keeps the key of a caller that has gone", "release"),
+    "hang-up-early": _skipped("keeps the key of a caller that has gone", "release", "withdraw"),
     "observe-never-waits": _contract("waits for the store in the stage observe", stage="optional"),
     "paused": _outcome("does not time its grants", "granted", **_ENDLESS),
     "stop": Bug("exits at once after SIGTERM", faults={"stop": "kill"}),
@@ -395,9 +402,9 @@ BUGS: dict[str, Bug] = {
     "cause-exception": _ended("sends the message", exception="Error: card 4"),
     "cause-disconnect": _ended("ends the lease with its cause", lease_ms=50),
     "cause-timeout": _call("sends no cause", "extend", lambda call: call.pop("cause", None)),
-    "endings-of-jobs": _forgets("releases the key of a job that has returned"),
+    "endings-of-jobs": _skipped("stores no result of a job that has returned", "complete"),
     "job-repeated": LOSES_THE_DUPLICATE_FLAG,
-    "endings-of-messages": _forgets("releases the key of a message that was handled"),
+    "endings-of-messages": _skipped("stores no result of a message that was handled", "complete"),
     "message-repeated": LOSES_THE_DUPLICATE_FLAG,
     "webhook-kept": _call("keeps a secret with a delivery", "keep", _kept_with_secret),
     "webhook-kept-later": _skipped("keeps only the deliveries that it has executed", "keep"),
@@ -418,7 +425,7 @@ BUGS: dict[str, Bug] = {
     "never-paused": _call(
         "takes a request for a job", "reserve", lambda call: call.update(kind="job", worker="0" * 16)
     ),
-    "handler-not-now": _ended("holds the key after `NotNow`", disposition=None),
+    "handler-not-now": _ended("holds the key after `NotNow`", disposition="lapses"),
     "handler-released": _ended("overrules the disposition after an exception", disposition=None),
     "no-settings-declined": _stored("takes every 402 for a challenge", lambda r: r.update(status=401)),
     "no-settings-proxy": _ended("takes a proxy's Retry-After for the service's", disposition="released"),

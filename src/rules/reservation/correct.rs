@@ -109,7 +109,7 @@ impl Record {
     /// The same, where the status of the stored response is known. An error may be corrected too: a rate limiter's 429
     /// without `Retry-After` is stored although nothing has run.
     pub(crate) fn revision_beside(&self, status: Option<u16>) -> Option<u32> {
-        let of_error = || Some(2 * u32::try_from(self.retracted.len()).ok()? + 1).filter(|_| status >= Some(400));
+        let of_error = || (status >= Some(400)).then_some(2 * u32::try_from(self.retracted.len()).ok()? + 1);
         self.revision().or_else(of_error)
     }
 

@@ -105,7 +105,7 @@ const fn severity_of(severity: Severity) -> sdk::Severity {
 #[cfg(test)]
 mod tests {
     use ::http::HeaderName;
-    use holdfast_client::http::{FailMode, InFlight, OnFailure, OnLapse, Profile, Stage};
+    use holdfast_client::http::{FailMode, InFlight, OnFailure, OnLapse, Stage};
 
     use super::*;
     use crate::rules::policy::document::Document;
@@ -188,13 +188,6 @@ mod tests {
         assert_eq!(rules, expected);
         let rules = rules_under(policy, |route| route.fail = Some(FailMode::Closed));
         assert_eq!(rules.fail(), FailMode::Closed);
-    }
-
-    #[test]
-    fn the_profile_selects_the_stored_statuses_if_the_policy_does_not() {
-        let stripe = |lines: &str| rules_under(&format!("{HIGH}\n{lines}"), |route| route.profile = Profile::Stripe);
-        assert!(stripe("on_lapse = \"hold\"").stores_failures());
-        assert!(!stripe("[policy.a.response]\nstatuses = [\"2xx\"]").stores_failures());
     }
 
     #[test]

@@ -490,7 +490,7 @@ macro_rules! calls {
         impl Reservations for Server {
             $(async fn $name(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
                 self.pass_proxy(stringify!($name))?;
-                self.for_request(&request).unary(Call::$variant(request.into_inner()), |answer| match answer {
+                self.for_request(&request).unary(Call::$variant(request.into_inner().into()), |answer| match answer {
                     Answer::$variant(answer) => Some(answer),
                     _ => None,
                 }).await
