@@ -79,6 +79,8 @@ def options(mount: Json, header: Callable[[Any, str], str | None]) -> Options:
         chosen["webhook"] = Webhook(**webhook) if "sender" in webhook else UnverifiedWebhook(**webhook)
     if "scope_header" in mount:
         chosen["scope"] = lambda request: header(request, mount["scope_header"])
+    if "caller_header" in mount:
+        chosen["caller"] = lambda request: header(request, mount["caller_header"])
     return chosen
 
 

@@ -15,6 +15,8 @@ from support import LIMIT
 OUTCOMES: dict[str, dict[str, Any]] = {
     "reserve": grant(start_within_ms=60_000, finish_within_ms=60_000),
     "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 1},
+    "end": {"outcome": "stored", "expires_at_unix_ms": 1},
+    "withdraw": {"completed": True},
     "release": {"outcome": "released"},
 }
 UNKNOWN = {"code": "key-unknown", "detail": "", "definite": True, "retryable": False}

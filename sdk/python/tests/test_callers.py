@@ -1,6 +1,7 @@
 """Whom a key belongs to, and which receiver runs an event, beyond what the conformance suite sees."""
 
 import hmac
+import json
 from typing import Any
 
 import flask
@@ -62,6 +63,38 @@ def test_no_secret_reaches_the_store(client: Client, store: str) -> None:
     with server(note) as proxy, Client(proxy, tenant=client.tenant) as proxied:
         assert result(service(proxied), cookie="session=secret", **{"idempotency-key": "k"}, **ADA) == "executed"
     assert b"secret" not in b"".join(sent)
+
+
+def test_the_log_names_what_differs_once_and_the_caller_learns_nothing(
+    store: str, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = Service("wsgi", store, client)
+    answers = [shop.post(Script(), headers={"x-shelf": number}) for number in "123"]
+    assert [b"x-shelf" in answer.body for answer in answers] == [False] * 3
+    assert ["x-shelf" in line for line in caplog.messages] == [True]
+
+
+def test_a_request_with_too_many_fields_is_refused(store: str, client: Client) -> None:
+    shop = Service("wsgi", store, client)
+    shop.post(Script(), headers={f"x-{number}": "1" for number in range(257)})
+    assert (shop.verdicts, shop.executions) == (["request-not-comparable"], [])
+
+
+def test_the_question_for_a_joint_digest_is_answered_once(store: str, client: Client) -> None:
+    sent: list[Any] = []
+
+    def ask(received: Received) -> Response | None:
+        if received.method == "POST":
+            sent.append(json.loads(received.body))
+        question = {"outcome": "other_caller", "digest_fields": ["x-shop-token"]}
+        is_asked = received.target == "/v1/reserve" and (len(sent) == 1 or sent[-1]["key"] == "always")
+        return (200, {}, json.dumps(question).encode()) if is_asked else forward(store, received)
+
+    with server(ask) as proxy, Client(proxy, tenant=client.tenant) as proxied:
+        shop = Service("wsgi", proxy, proxied)
+        assert [shop.post(Script(400), key, headers=ADA).status for key in ("k", "always")] == [400, 409]
+    assert ["joint_digest" in call["sender"] for call in sent] == [False, True, True, False, True]
+    assert sent[0]["nonce"] == sent[1]["nonce"]
 
 
 def test_an_observed_request_of_another_caller_counts_as_a_mismatch(store: str, client: Client) -> None:

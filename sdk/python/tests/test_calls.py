@@ -7,7 +7,8 @@ from simulation import Simulation, grant, in_turn, problem, reply
 from support import REQUEST
 
 from holdfast_client import Envelope, GrantExpiredError, InDoubt, Mismatch, RetryPolicy, StoreError
-from holdfast_client._core.completion import Completion, Recorded
+from holdfast_client._core import completion, jobs
+from holdfast_client._core.ending import Ending
 from holdfast_client._core.grant import GrantState, KeepAlive
 from holdfast_client._core.runtime import NodeError, Reply, Send, run_blocking
 from holdfast_client._core.store import Reservation
@@ -188,31 +189,29 @@ def test_a_stale_grant_is_not_extended_again() -> None:
 
 
 @pytest.mark.parametrize("outage", [200, 400])
-def test_a_completion_is_retried_for_five_minutes_under_a_live_lease(outage: int) -> None:
+def test_an_end_is_retried_for_five_minutes_under_a_live_lease(outage: int) -> None:
     def script(send: Send) -> Reply:
-        if send.target != "/v1/complete":
+        if send.target != "/v1/end":
             return GRANTED if send.target == "/v1/reserve" else EXTENDED
         assert state.remaining() > 0
-        done = reply({"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 1})
+        done = reply({"outcome": "stored", "expires_at_unix_ms": 1})
         return problem("unauthenticated") if simulation.time < 1000 + outage else done
 
     simulation = Simulation(script)
     state = simulation.started()
-    completion = Completion(simulation.store, state, KeepAlive(state, 1), Envelope(201), None)
-    if outage < 300:
-        assert run_blocking(completion.run()) == Recorded(1, None)
-    else:
-        with pytest.raises(StoreError):
-            run_blocking(completion.run())
-        assert 1300 <= simulation.time <= 1306
+    ended = run_blocking(completion.end(state, KeepAlive(state, 1), Ending(response=Envelope(201)), 5))
+    assert isinstance(ended, StoreError) == (outage > 300)
+    assert 0 <= simulation.time - 1000 - min(outage, 300) <= 6
 
 
-def test_the_outcome_alone_is_stored_if_a_node_refuses_the_size_of_the_request() -> None:
+def test_the_outcome_of_a_job_is_stored_alone_if_a_node_refuses_the_size_of_the_request() -> None:
+    async def effect(_execution: object) -> Envelope:
+        return Envelope(201, b"paid")
+
     done = reply({"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 1})
     simulation = Simulation(in_turn(GRANTED, problem("body-too-large"), done))
-    state = simulation.started()
-    completion = Completion(simulation.store, state, KeepAlive(state, 1), Envelope(201), None)
-    assert run_blocking(completion.run()) == Recorded(1, "size-exceeded")
+    result = run_blocking(jobs.run(simulation.store, Reservation("shop", "k", REQUEST), effect, None, 1))
+    assert (result.status, simulation.sent("envelope")[-1]["body_base64"]) == ("executed", "")
 
 
 def test_a_contract_is_renewed_with_its_tag_and_kept_while_the_store_is_away() -> None:

@@ -154,7 +154,7 @@ def committed(database: Path, store: str, client: Client) -> Iterator[list[int]]
     counts: list[int] = []
 
     def observe(received: Received) -> Response | None:
-        if received.target == "/v1/complete":
+        if received.target == "/v1/end":
             with contextlib.closing(sqlite3.connect(database)) as other:
                 counts.append(other.execute("SELECT count(*) FROM charges").fetchone()[0])
         return support.forward(store, received)

@@ -94,3 +94,19 @@ def test_a_session_that_begins_outside_the_middleware_is_reported(store: str, tm
     with running_shop(tmp_path, store, "last") as address, browser(address) as guest:
         assert "sessionid" in guest.post("/add", data=form(guest) | {"product": "tea"}).cookies
     assert "list the idempotency middleware before SessionMiddleware" in (tmp_path / "shop.log").read_text()
+
+
+def test_a_user_gets_the_replay_with_a_new_session_and_a_new_csrf_token(store: str, tmp_path: Path) -> None:
+    def post(customer: httpx.Client, action: str, **fields: str) -> str:
+        page = form(customer)
+        headers = {"x-csrftoken": page.pop("csrfmiddlewaretoken")}
+        response = customer.post(action, data=page | fields, headers=headers)
+        return response.headers.get("idempotency-status") or response.json()["code"]
+
+    order, account = {"idempotency_key": support.new_name(), "product": "tea"}, {"name": "ada", "password": "secret"}
+    with running_shop(tmp_path, store, "last") as address, contextlib.ExitStack() as stack:
+        ada, renewed, bob, _guest = browsers = [stack.enter_context(browser(address)) for _ in range(4)]
+        post(ada, "/register", **account)
+        post(renewed, "/login", **account)
+        post(bob, "/register", name="bob", password="secret")
+        assert [post(each, "/add", **order) for each in browsers] == ["executed", "replayed", *["other-caller"] * 2]

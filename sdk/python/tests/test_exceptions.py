@@ -84,7 +84,7 @@ def test_an_exception_is_stored_as_a_failure(adapter: str, store: str, client: C
 
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("adapter", ["wsgi", "django", "fastapi"])
-@pytest.mark.parametrize("rules", [{"on_failure": "release"}, {"on_failure": "lapse"}, {"statuses": [201, 500]}])
+@pytest.mark.parametrize("rules", [{"on_failure": "release"}, {"on_failure": "lapse"}])
 def test_no_exception_is_stored_under_other_rules(adapter: str, rules: Any, store: str, client: Client) -> None:
     Service(adapter, store, client, rules=Rules(**rules)).post(Script(fails_in="handler"))
     assert state_of(client, "k") == "held"

@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import json
 import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -51,19 +50,17 @@ def test_the_retry_of_a_failure_is_flagged_unless_nothing_was_executed(
     assert flags(service.executions) == [False, is_flagged] * 2
 
 
-def test_a_failure_waits_for_the_extension_in_flight(store: str, client: hf.Client) -> None:
-    leases, arrived, has_failed = list[int](), threading.Event(), threading.Event()
+def test_a_failure_is_reported_again_after_an_extension_that_has_crossed_it(store: str, client: hf.Client) -> None:
+    calls, arrived, has_ended = list[str](), threading.Event(), threading.Event()
 
     def delay(received: Received) -> support.Response | None:
-        if received.target != "/v1/extend":
-            return support.forward(store, received)
-        if not arrived.is_set():
+        if received.target == "/v1/extend":
             arrived.set()
-            # A second extension that does not wait overtakes this one.
-            has_failed.wait(0.3)
+            assert has_ended.wait(LIMIT)
         response = support.forward(store, received)
-        leases.append(json.loads(received.body)["lease_ms"])
-        has_failed.set()
+        if received.target in ("/v1/extend", "/v1/end"):
+            calls.append(received.target)
+            has_ended.set()
         return response
 
     def fail() -> Response:
@@ -74,7 +71,7 @@ def test_a_failure_waits_for_the_extension_in_flight(store: str, client: hf.Clie
         api = protected(proxy, client, rules=hf.Rules(lease=2, repeatable=True))
         api.post("/")(fail)
         assert asyncio.run(serve_asgi(api, "/", KEY, b"")).status == 503
-    assert leases == [2000, 50]
+    assert calls == ["/v1/end", "/v1/extend", "/v1/end"]
 
 
 def test_the_key_is_kept_while_a_handler_outlasts_its_timeout(store: str, client: hf.Client) -> None:
@@ -242,16 +239,3 @@ def test_a_redirect_to_another_host_is_repeated(store: str, client: hf.Client) -
     service.post(MOVED, headers=ada)
     assert service.post(Script(), headers={"host": "moved.example"}).status == 201
     assert [service.post(Script(), headers=caller).status for caller in (ada, {"authorization": "bob"})] == [307, 409]
-
-
-def test_a_store_that_fails_during_the_search_for_a_redirect_refuses_nothing(store: str, client: hf.Client) -> None:
-    def fail_lookups(received: Received) -> support.Response | None:
-        return None if received.target.startswith("/v1/keys/") else support.forward(store, received)
-
-    once = hf.RetryPolicy(attempts=1)
-    with support.server(fail_lookups) as proxy, hf.Client(proxy, tenant=client.tenant, retry=once) as proxied:
-        service = Service("flask", proxy, proxied, rules=hf.Rules(fail="open"))
-        service.post(MOVED)
-        service.post(Script(), target="/moved")
-        assert (service.post(Script()).status, service.verdicts[-1]) == (503, "store-unavailable")
-    assert len(service.executions) == 2

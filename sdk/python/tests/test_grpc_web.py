@@ -1,19 +1,15 @@
 """Responses of gRPC-Web, whose failures have the HTTP status 200."""
 
-import base64
 import json
-import random
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from adapters import ADAPTERS, Script, Service
-from support import PACKAGE, state_of
+from support import state_of
 
 from holdfast_client import Client, Rules
-from holdfast_client._http import grpc_web
 
-CASES = json.loads((PACKAGE.parent / "conformance/vectors/grpc-web.json").read_text())["cases"]
 TYPE = ("content-type", "application/grpc-web+proto")
 MESSAGE = b"\0\0\0\0\2\x08\x01"
 Make = Callable[..., Service]
@@ -25,11 +21,6 @@ def frame(flags: int, data: bytes) -> bytes:
 
 def ending(code: int, *messages: bytes, is_stream: bool = False) -> Script:
     return Script(200, (TYPE,), (*messages, frame(0x80, b"grpc-status: %d\r\n" % code)), is_stream)
-
-
-def code_of(headers: Any, body: bytes) -> int | None:
-    status = grpc_web.read_status(headers, body)
-    return status and status.code
 
 
 def retry_of(service: Service, script: Script, key: str = "k") -> str:
@@ -55,55 +46,14 @@ def make(request: pytest.FixtureRequest, store: str, client: Client, database: o
     return make
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
-def test_vectors(case: Any) -> None:
-    headers = [(name, value) for name, value in case["headers"]]
-    assert code_of(headers, base64.b64decode(case["body_base64"])) == case["code"]
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_a_status_is_found_after_any_messages_and_damage_raises_nothing(seed: int) -> None:
-    rng, text_type = random.Random(seed), [("content-type", "application/grpc-web-text")]
-    for _ in range(500):
-        code, messages = rng.randrange(17), [frame(0, rng.randbytes(rng.randrange(9))) for _ in range(rng.randrange(3))]
-        body = b"".join(ending(code, *messages).chunks)
-        at = rng.randrange(len(body))
-        text = base64.b64encode(body[:at]) + base64.b64encode(body[at:])
-        assert code_of([TYPE], body) == code_of(text_type, text) == code
-        assert code_of([TYPE], body[:at]) == 2
-        for headers, whole in (([TYPE], body), (text_type, text)):
-            found = code_of(headers, whole[:at] + rng.randbytes(2) + whole[at + rng.randrange(4) :])
-            assert found is None or 0 <= found <= 16
-
-
-@pytest.mark.parametrize("make", ["flask"], indirect=True)
-@pytest.mark.parametrize(
-    ("rules", "messages", "expected"),
-    [
-        ({}, (), "suususssssssruuur"),
-        ({}, (MESSAGE,), "suusussuusssuuuuu"),
-        ({"statuses": [201]}, (), "suususssssssruuur"),
-        ({"repeatable": True}, (MESSAGE,), "sffsfssffsssfffff"),
-        ({"on_failure": "release"}, (), "srrsrsssssssrrrrr"),
-    ],
-)
-def test_every_code_has_its_ending(make: Make, rules: Any, messages: tuple[bytes, ...], expected: str) -> None:
-    service, letters = make(**rules), {"replayed": "s", "unknown": "u", "runs": "r", "flagged": "f"}
-    assert "".join(letters[retry_of(service, ending(code, *messages), str(code))] for code in range(17)) == expected
-
-
 @pytest.mark.parametrize(
     ("trailer", "retry"),
     [
         (b"grpc-retry-pushback-ms: 0", "runs"),
         (b"grpc-retry-pushback-ms: -1", "replayed"),
-        (
-            b"grpc-retry-pushback-ms: 0\r\ngrpc-status-details-bin: " + base64.b64encode(b"\n\1x\x12\x08holdfast"),
-            "unknown",
-        ),
     ],
 )
-def test_only_a_pushback_of_the_service_itself_invites_a_retry(make: Make, trailer: bytes, retry: str) -> None:
+def test_the_store_gets_the_trailers_of_a_call(make: Make, trailer: bytes, retry: str) -> None:
     assert retry_of(make(), Script(200, (TYPE,), (frame(0x80, b"grpc-status: 8\r\n" + trailer),))) == retry
 
 

@@ -12,6 +12,7 @@ import pytest
 from simulation import Simulation, grant, in_turn, problem, reply
 
 from holdfast_client import Checkpoint, RetryPolicy, StoreError, Tls
+from holdfast_client._core.ending import Ending
 from holdfast_client._core.retry import RetryBudget
 from holdfast_client._core.runtime import NodeError, Reply, Send, Watch, run_blocking
 from holdfast_client._core.silence import WatchedSend
@@ -117,12 +118,14 @@ def test_only_an_answered_call_keeps_a_connection_after_a_timeout(is_upkeep: boo
 
 
 @pytest.mark.parametrize("state", ["held", "completed", "absent"])
-def test_a_stale_release_starts_a_withdrawal_only_if_the_key_is_in_progress(state: str) -> None:
+@pytest.mark.parametrize("is_end", [False, True])
+def test_a_stale_release_starts_a_withdrawal_only_if_the_key_is_in_progress(state: str, is_end: bool) -> None:
     lost, stale = NodeError("connection-lost", "", False), reply({"outcome": "stale_token", "state": state})
-    simulation = Simulation(in_turn(lost, reply(grant()), stale, problem("key-unknown")), "ab")
-    assert not run_blocking(simulation.started().release())
+    simulation = Simulation(in_turn(lost, reply(grant()), stale, reply({"completed": True})), "ab")
+    started = simulation.started()
+    run_blocking(started.end(Ending(disposition="released")) if is_end else started.release())
     simulation.advance(2)
-    assert simulation.sends[-1].target.startswith("/v1/keys/") == (state == "held")
+    assert (simulation.sends[-1].target == "/v1/withdraw") == (state == "held")
 
 
 @pytest.mark.parametrize(

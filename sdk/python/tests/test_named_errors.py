@@ -80,7 +80,7 @@ def test_a_disposition_overrides_the_class(client: Client) -> None:
 def test_unfinished_work_is_not_released(client: Client) -> None:
     with pytest.raises(TypeError, match="has not finished"):
         client.idempotent("f", key=lambda: 1, release_for=TypeError)(lambda: iter("work"))()
-    assert state_of(client, "f:1") in ("held", "lapsed")
+    assert state_of(client, "f:1") in ("held", "outcome_unknown")
 
 
 @pytest.mark.parametrize("given", [OSError(), "OSError", (OSError, KeyboardInterrupt)])

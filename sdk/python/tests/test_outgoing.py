@@ -22,7 +22,7 @@ from support import REQUEST, Received, Response
 
 from holdfast_client import Client, Envelope, Execution, RetryPolicy, Saga, child_key, current_step, uuid_key
 from holdfast_client._http.outgoing import Outgoing, retry_after
-from holdfast_client._http.unanswered import UNANSWERED, Sent
+from holdfast_client._http.unanswered import UNANSWERED, RequestDigest, Sent
 from holdfast_client.httpx import AsyncIdempotentTransport, IdempotentTransport
 from holdfast_client.requests import IdempotentAdapter
 
@@ -57,7 +57,7 @@ def call(request: pytest.FixtureRequest) -> Iterator[Call]:
 
 @pytest.fixture(autouse=True)
 def without_open_keys() -> None:
-    UNANSWERED.get().take(b"", math.inf)
+    UNANSWERED.get().take(RequestDigest(b"", b""), math.inf)
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ from adapters import ADAPTERS, Script, Service
 from simulation import Simulation, grant, in_turn, problem, reply
 
 from holdfast_client import Client, Envelope, RetryPolicy, Rules, StoreError
-from holdfast_client._core.completion import Completion, Recorded
+from holdfast_client._core.completion import Completion
 from holdfast_client._core.grant import KeepAlive
 from holdfast_client._core.runtime import NodeError, Reply, run_blocking
 
@@ -45,8 +45,8 @@ def test_refused_reserves_have_a_budget_and_leave_that_of_completions() -> None:
         refusal(simulation)
     assert 1295 <= len(simulation.sends) <= 1301
     simulation.script = in_turn(*[OVERLOADED] * 3, problem("overloaded", retry_after_ms=500), COMPLETED)
-    completion = Completion(simulation.store, state, KeepAlive(state, 1), Envelope(201), None)
-    assert run_blocking(completion.run()) == Recorded(1, None)
+    completion = Completion(state, KeepAlive(state, 1), lambda deadline: state.complete(Envelope(201), None, deadline))
+    assert run_blocking(completion.run()).recorded == "answer"
     assert simulation.pauses == [0.75]
 
 

@@ -27,7 +27,7 @@ def test_a_function_records_its_outcome_before_it_is_frozen(store: str, client: 
     failures = [None]
 
     def fail_first_completion(received: Received) -> Response | None:
-        return failures.pop() if failures and received.target == "/v1/complete" else support.forward(store, received)
+        return failures.pop() if failures and received.target == "/v1/end" else support.forward(store, received)
 
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)

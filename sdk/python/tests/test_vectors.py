@@ -14,7 +14,7 @@ from support import PACKAGE
 import holdfast_client as hf
 from holdfast_client import keys
 from holdfast_client._core.verdict import Facts, Finding, Inquiry, PeekAnswer, decide
-from holdfast_client._http import admission, callers, envelopes, grpc_web, problems
+from holdfast_client._http import admission, callers, envelopes, problems
 from holdfast_client._http.rules import UNKNOWN_CONTRACT, EffectiveRules
 from holdfast_client._saga.attempt import as_async
 
@@ -176,30 +176,25 @@ def test_admission(case: Json) -> None:
     assert getattr(found, "detail", None) == case.get("detail")
 
 
-@each("endings", "statuses")
-def test_endings(case: Json) -> None:
-    rules = rules_of(case["rules"])
-    for status in range(100, 600):
-        ending = rules.ending(status, has_retry_after=case["retry_after"], has_credentials=case["credentials"])
-        assert any(first <= status <= last for first, last in case[ending]), status
+def test_secret_headers() -> None:
+    names = vectors("callers")
+    secret = [*names["secret"], *(f"x-a-{word}" for word in names["secret_words"])]
+    assert [name for name in [*secret, *names["not_secret"]] if callers.is_secret(name)] == secret
 
 
-def test_statuses_of_grpc() -> None:
-    assert list(grpc_web.HTTP_STATUSES) == vectors("endings")["grpc_statuses"]
-
-
-@pytest.mark.parametrize("kind", ["secret", "identity", "neutral"])
-def test_kinds_of_headers(kind: str) -> None:
-    assert [name for name in vectors("callers")[kind] if callers.kind(name) != kind] == []
+def test_omitted_headers() -> None:
+    names = vectors("callers")
+    begun = [f"{prefix}{name}token" for name in names["omitted_beginnings"] for prefix in ("", "x-")]
+    assert callers.fields_of([(name, "1") for name in (*names["omitted"], *begun)]) == {}
 
 
 @each("callers", "cases")
 def test_callers(case: Json) -> None:
     headers = [(name, value) for name, value in case["headers"]]
-    host, credentials = callers.host_name(headers), callers.credentials(headers)
-    assert bool(credentials) == case["has_credentials"]
-    assert callers.digest(case["key"], host, credentials).hex() == case["caller"]
-    assert callers.digest(case["key"], host, ()).hex() == case["of_webhook"]
+    sender = callers.Sender(case["key"], callers.host_of(headers), callers.fields_of(headers), case.get("named"))
+    sender.add_joint_digest(case["digest_fields"])
+    found: Json = {"host": "", **sender.members, "fields": dict(sender.members.get("fields", ()))}
+    assert found == {name: case[name] for name in ("host", "fields", "caller", "joint_digest") if name in case}
 
 
 def refusal_of(code: str, values: Json) -> problems.Refusal:
@@ -233,7 +228,7 @@ def test_problems(case: Json) -> None:
 
 @each("envelopes", "responses")
 def test_stored_responses(case: Json) -> None:
-    stored = envelopes.encode_response(envelope_of(case["response"]), rules_of(case["rules"]))
+    stored = envelopes.ending_of(envelope_of(case["response"]), rules_of(case["rules"])).response
     assert normalized(stored) == envelope_of(case["envelope"])
 
 

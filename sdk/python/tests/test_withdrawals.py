@@ -1,7 +1,7 @@
 """What a failed Reserve leaves in the store."""
 
 import support
-from simulation import Simulation, in_turn, problem
+from simulation import Simulation, in_turn, problem, reply
 from support import REQUEST, eventually, state_of
 
 from holdfast_client import Client, Grant, StoreError
@@ -31,14 +31,11 @@ def test_a_program_that_executes_after_a_failed_reserve_has_its_retry_flagged(st
 
 
 def test_as_many_calls_are_withdrawn_as_can_be_in_flight_and_each_makes_room_when_it_ends() -> None:
-    async def lookup(_tenant: str, key: str) -> None:
-        checked.append(key)
-        raise StoreError("key-invalid", "", True)
-
-    simulation, checked = Simulation(in_turn(problem("key-unknown"))), list[str]()
-    withdrawals = Withdrawals(simulation.store.caller, lookup)
+    simulation = Simulation(in_turn(reply({"completed": True})))
+    withdrawals = Withdrawals(simulation.store.caller)
     for count in (16_385, 1):
         for number in range(count):
-            withdrawals.add("shop", str(number), Call("/v1/reserve", {}))
+            withdrawals.add(Call("/v1/reserve", {"key": str(number)}))
         simulation.advance(1)
-    assert checked == [*map(str, range(16_384)), "0"]
+    assert simulation.sent("key") == [*map(str, range(16_384)), "0"]
+    assert {send.target for send in simulation.sends} == {"/v1/withdraw"}

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, NoReturn, Unpack
 
 from ._base import STOP_TIMEOUT, store_of
+from ._http import identities
 from ._http.admission import Head
 from ._http.asgi_request import Incoming, ReadAhead, Receive
 from ._http.asgi_response import START, Caller, Message, Outgoing, Send, decode, encode, send_opening
@@ -59,7 +60,8 @@ class IdempotencyMiddleware:
             if not isinstance(client, AsyncClient):  # pyright: ignore[reportUnnecessaryIsInstance]
                 raise TypeError(f"ASGI middleware needs an AsyncClient, and got {type(client).__name__}")
             self._runtime = store_of(client).runtime
-            self._engine = Engine(store_of(client), client.tenant if tenant is None else tenant, endpoint, options)
+            tenant = client.tenant if tenant is None else tenant
+            self._engine = Engine(store_of(client), tenant, endpoint, options, _user_id)
         except (TypeError, ValueError) as error:
             if not _is_built_by_starlette():
                 raise
@@ -175,6 +177,12 @@ class IdempotencyMiddleware:
             await self.app(scope, _watched(scope, admitted.head, receive, shadow.receive), send_observed)
         finally:
             shadow.finish(None)
+
+
+def _user_id(scope: Scope) -> str | None:
+    """Authentication middleware leaves a user of Starlette in the scope, or the claims that it has verified."""
+    user = scope.get("user")
+    return None if user is None else identities.of_user(user, "identity") or identities.of_claims(user)
 
 
 def _is_built_by_starlette() -> bool:

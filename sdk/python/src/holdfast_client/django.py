@@ -25,7 +25,7 @@ from django.http.response import HttpResponseBase
 
 from ._base import STOP_TIMEOUT, store_of
 from ._core.runtime import run_blocking
-from ._http import problems
+from ._http import identities, problems
 from ._http.admission import Head
 from ._http.attempt import Attempt
 from ._http.blocking import Binding, Input, ResponsePump, head_of, raising, watched
@@ -72,7 +72,7 @@ class IdempotencyMiddleware:
             raise ImproperlyConfigured('the idempotency middleware needs HOLDFAST = {"client": Client(...)}')
         tenant, endpoint = given.pop("tenant", client.tenant), given.pop("endpoint", None)
         self._get_response = get_response
-        self._engine = Engine[HttpRequest](store_of(client), tenant, endpoint, cast(Options, given))
+        self._engine = Engine[HttpRequest](store_of(client), tenant, endpoint, cast(Options, given), _user_id)
         atexit.register(self.settle)
         got_request_exception.connect(_on_exception)
         watch_connections()
@@ -149,7 +149,7 @@ class IdempotencyMiddleware:
             if _needs_new_cookie(outer_session, request):
                 self._engine.shared.warn_once(_OUTER_SESSION, attempt.endpoint.name)
             open_aliases = [c.alias for c in connections.all(initialized_only=True) if c.in_atomic_block]
-            recorder.awaits_commit = bool(open_aliases) and _is_stored(attempt, response)
+            recorder.awaits_commit = bool(open_aliases) and _relies_on_commit(attempt, response)
             if isinstance(response, StreamingHttpResponse):
                 if recorder.awaits_commit:
                     _after_commit(open_aliases, lambda: setattr(recorder, "awaits_commit", False))
@@ -179,6 +179,10 @@ def to_response(envelope: Envelope) -> HttpResponse:
         if name.lower() == "set-cookie":
             _set_cookie(response, value)
     return response
+
+
+def _user_id(request: HttpRequest) -> str | None:
+    return identities.of_user(getattr(request, "user", None), "pk")
 
 
 def _on_exception(request: HttpRequest | None = None, **_: object) -> None:
@@ -267,11 +271,10 @@ def _content(response: HttpResponseBase) -> bytes | None:
     return response.content if isinstance(response, HttpResponse) else None
 
 
-def _is_stored(attempt: Attempt, response: HttpResponseBase) -> bool:
-    headers = _lines(response)
-    if attempt.begin_response(response.status_code, headers):
-        attempt.judge_call(headers, _content(response))
-    return attempt.ending(response.status_code) == "stored"
+def _relies_on_commit(attempt: Attempt, response: HttpResponseBase) -> bool:
+    """Whether a rollback would make a response untrue. After an error there may never be a commit to wait for."""
+    disposition = attempt.execution.disposition
+    return disposition == "stored" or (disposition is None and response.status_code < 400)
 
 
 def _record(recorder: Recorder, status: int, headers: Headers, content: bytes | None) -> Opening:

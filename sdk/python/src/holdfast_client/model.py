@@ -136,7 +136,15 @@ class Mismatch:
 
 @dataclass(frozen=True, slots=True)
 class OtherCaller(Mismatch):
-    """The key belongs to other credentials or another host name. Only middleware gets this outcome."""
+    """The key belongs to other credentials or another host name. Only middleware gets this outcome.
+
+    Attributes:
+        advice: For the log of the service, and never for its caller: what differs, and how to mend that.
+        digest_fields: If there are any, the store cannot tell yet, and asks for one digest of these fields.
+    """
+
+    advice: str = field(default="", compare=False)
+    digest_fields: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)

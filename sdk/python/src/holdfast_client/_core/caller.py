@@ -33,7 +33,7 @@ _MAX_SESSION_BODY_BYTES = 2 * 1024 * 1024 - 256
 _MAX_NAME = 1024
 # A send that is given up may still arrive, even after later calls. A late copy of another call would replace a newer
 # checkpoint or lease, or claim the key again.
-_MOVABLE = ("/v1/reserve", "/v1/complete", "/v1/release", "/v1/keys/", "/v1/contract")
+_MOVABLE = ("/v1/reserve", "/v1/end", "/v1/complete", "/v1/release", "/v1/keys/", "/v1/contract")
 
 
 @dataclass(frozen=True, slots=True)

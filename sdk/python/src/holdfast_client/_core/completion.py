@@ -1,86 +1,98 @@
-"""Reports the outcome of an execution, and retries: one that is not recorded may be executed again."""
+"""Reports how an execution has ended, and retries: one that is not recorded may be executed again."""
 
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Awaitable, Callable
 
-from .._http.envelopes import Unavailable, as_outcome
 from ..errors import StoreError
-from ..model import Envelope, Replay
+from .ending import Ending
 from .grant import GrantState, KeepAlive
-from .store import Store
+from .runtime import log
+from .wire import Ended
 
 _RETRY_LIMIT = 300.0
 _PAUSE = 0.25
 # While the retry budget is used up, so that many pending outcomes do not overload a failing store.
 _LONG_PAUSE = 5.0
-ENVELOPE_REFUSALS = ("envelope-too-large", "envelope-invalid", "body-too-large")
 
 
-@dataclass(slots=True)
-class Recorded:
-    """Every retry gets this outcome. `unavailable`: why they do not get its body."""
+async def end(grant: GrantState, keep_alive: KeepAlive, ending: Ending, limit: float) -> Ended | StoreError:
+    """Sends an End, and waits up to `limit` seconds for the store's decision. Retries outlive that time."""
+    runtime = grant.runtime
+    ending.grace = min(ending.grace, keep_alive.until - runtime.now())
 
-    expires_at_unix_ms: int
-    unavailable: Unavailable | None
+    async def send(deadline: float | None) -> Ended:
+        extensions, sent_at = keep_alive.extensions, runtime.now()
+        ended = await grant.end(ending, deadline)
+        if ended.outcome in ("released", "held", "lapses"):
+            until = runtime.now() + limit if deadline is None else sent_at + deadline
+            await keep_alive.stop_and_wait(max(until - runtime.now(), 0.0))
+            # An extension that has crossed the End may have replaced the lease which the End has set.
+            if keep_alive.extensions != extensions and (left := until - runtime.now()) > 0:
+                with contextlib.suppress(StoreError):
+                    await grant.end(ending, left)
+        return ended
+
+    return await Completion(grant, keep_alive, send).run_within(limit)
 
 
-class Completion:
-    """The pending report of one outcome. It keeps the lease alive, so that retries wait instead of executing."""
+class Completion[T]:
+    """A pending End or Complete. It keeps the lease alive, so that retries wait instead of executing.
 
-    def __init__(
-        self,
-        store: Store,
-        grant: GrantState,
-        keep_alive: KeepAlive,
-        envelope: Envelope,
-        retention: float | None,
-        unavailable: Unavailable | None = None,
-    ) -> None:
-        self._store = store
-        self._grant = grant
+    `send` makes the call, within so many seconds or else the client's deadline.
+    """
+
+    def __init__(self, grant: GrantState, keep_alive: KeepAlive, send: Callable[[float | None], Awaitable[T]]) -> None:
+        self._caller, self._runtime = grant.caller, grant.runtime
         self._keep_alive = keep_alive
-        self._envelope = envelope
-        self._retention = retention
-        self._unavailable: Unavailable | None = unavailable
-        self._overload_pause: float | None = None
-        keep_alive.until = store.runtime.now() + _RETRY_LIMIT
+        self._send = send
+        keep_alive.until = grant.runtime.now() + _RETRY_LIMIT
 
-    async def run(self) -> Recorded | Replay:
-        """Returns the response of another execution if that was recorded first. Raises the last `StoreError`."""
+    async def run(self) -> T:
+        """Raises the last `StoreError`."""
         try:
             while True:
                 try:
-                    return await self.try_once()
+                    return await self._send(None)
                 except StoreError as error:
-                    if not self.may_succeed(error):
+                    if not self._may_succeed(error):
                         raise
-                await self.pause()
+                    await self._pause(error)
         finally:
             self._keep_alive.stop()
 
-    async def try_once(self, deadline: float | None = None) -> Recorded | Replay:
+    async def run_within(self, limit: float) -> T | StoreError:
+        """The first call is made in place, which saves a thread. Retries go on in the background."""
+        runtime, is_retried = self._runtime, False
+        deadline = runtime.now() + limit
         try:
-            completed = await self._grant.complete(self._envelope, self._retention, deadline)
+            return await self._send(limit)
         except StoreError as error:
-            self._overload_pause = error.retry_after if error.code == "overloaded" else None
-            if error.code not in ENVELOPE_REFUSALS or self._unavailable:
-                raise
-            # The limits of a node may be lower than those of the rules. The outcome alone always fits.
-            self._unavailable = "size-exceeded"
-            self._envelope = as_outcome(self._envelope)
-            return await self.try_once(deadline)
-        self._keep_alive.stop()
-        if completed.recorded != "late":
-            return Recorded(completed.expires_at_unix_ms, self._unavailable)
-        record = await self._store.lookup(self._grant.tenant, self._grant.key)
-        if not (record and record.envelope and record.fencing):
-            raise StoreError("key-unknown", "another response was recorded first, and has expired", False)
-        return Replay(record.envelope, record.completed_at_unix_ms or 0, completed.expires_at_unix_ms, record.fencing)
+            first = error
+            results: list[T | StoreError] = [error]
+            done = runtime.signal()
 
-    def may_succeed(self, error: StoreError) -> bool:
+            async def retry() -> None:
+                await self._pause(first)
+                try:
+                    results.append(await self.run())
+                except StoreError as last:
+                    log.error("the outcome of an execution was not recorded: %s", last)
+                    results.append(last)
+                done.set()
+
+            if is_retried := self._may_succeed(error) and runtime.spawn(retry):
+                await done.wait(max(deadline - runtime.now(), 0.0))
+            return results[-1]
+        finally:
+            if not is_retried:
+                self._keep_alive.stop()
+
+    def _may_succeed(self, error: StoreError) -> bool:
         # A token that is replaced in time still delivers the outcome.
         is_temporary = error.retry_after is not None or error.is_access_denied
-        return is_temporary and self._store.runtime.now() < self._keep_alive.until
+        return is_temporary and self._runtime.now() < self._keep_alive.until
 
-    async def pause(self) -> None:
-        pause = _PAUSE if self._store.caller.try_resend() else _LONG_PAUSE
-        await self._store.runtime.sleep(pause + (self._overload_pause or 0))
+    async def _pause(self, error: StoreError) -> None:
+        pause = _PAUSE if self._caller.try_resend() else _LONG_PAUSE
+        overload_pause = error.retry_after if error.code == "overloaded" else None
+        await self._runtime.sleep(pause + (overload_pause or 0))

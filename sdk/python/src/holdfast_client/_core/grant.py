@@ -8,15 +8,14 @@ from ..errors import GrantExpiredError, StoreError
 from ..model import Checkpoint, Completed, Envelope
 from . import wire
 from .caller import Answer, Call, Caller
+from .ending import Ending
 from .recent_completions import RecentCompletions
-from .runtime import Cancel, PerProcess, Signal, log
+from .runtime import Cancel, PerProcess, Reply, Signal, log
 
 _LATE_COPY = "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag"
 _NO_OUTCOME = "an attempt has no outcome, so its key will be held unless a response follows"
 _MIN_PAUSE = 0.005
 _MIN_LEASE, _MAX_LEASE = 0.05, 3600.0
-# A record keeps 64 lapsed attempts, and is not granted after more. Those before this number flag every later grant.
-_MAX_LAPSED_FAILURES = 32
 
 
 class GrantState:
@@ -40,14 +39,9 @@ class GrantState:
         self.is_finished = False
         self.on_release: Callable[[], None] | None = None
         self._recent = recent
+        self._has_warned = False
         self._start_by = sent_at + min(granted.start_within, granted.finish_within)
         self._finish_by = sent_at + granted.finish_within
-
-    @property
-    def stays_flagged(self) -> bool:
-        """So many attempts have lapsed that this one is released instead. The next grant is flagged all the same."""
-        granted = self.granted
-        return granted.possible_duplicate and granted.attempt > _MAX_LAPSED_FAILURES and not granted.holds
 
     def remaining(self) -> float:
         return max((self._finish_by if self.is_started else self._start_by) - self.runtime.now(), 0.0)
@@ -66,24 +60,30 @@ class GrantState:
             answer = await self.caller.call(call, wire.completed)
         except StoreError as error:
             if error.code == "envelope-too-large":
-                _warn_of_size()
+                warn_of_size()
             raise
         self.is_finished = True
-        # Only its own region completes a `local` grant, which has epoch 0.
-        if self.granted.fencing.epoch > 0:
-            self._recent.get().keep(call, answer)
+        if answer.value.recorded != "late":
+            self._keep_completion(call, answer.reply, answer.value.expires_at_unix_ms)
         return answer.value
 
-    async def release(self, deadline: float | None = None, refusal: tuple[Envelope, bytes] | None = None) -> bool:
-        """`refusal` is a response, and the caller to whom the store replays it."""
-        fields = {"refusal": wire.encode_envelope(refusal[0]), "caller": refusal[1].hex()} if refusal else {}
+    async def end(self, ending: Ending, deadline: float | None = None) -> wire.Ended:
+        lease = 0.0 if ending.is_retried_at_once else max(self.remaining(), ending.grace)
+        call = self._prepare("/v1/end", ending.members(min(max(lease, _MIN_LEASE), _MAX_LEASE)), deadline)
+        answer = await self.caller.call(call, wire.ended)
+        ended = answer.value
+        if ended.expires_at_unix_ms is not None:
+            self._keep_completion(call, answer.reply, ended.expires_at_unix_ms)
+        if ended.outcome == "held" and ended.cause:
+            self.warn_of_hold(ended.cause)
+        self._after_release(is_released=ended.outcome == "released", is_in_progress=ended.state == "held")
+        return ended
+
+    async def release(self, deadline: float | None = None) -> bool:
         # Even a release that fails may have given the key to another attempt.
         self.is_finished = True
-        is_released, is_in_progress = (await self._call("/v1/release", fields, wire.released, deadline)).value
-        # A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
-        # completion the request has run, and a failover may bring its grant back.
-        if (is_released or is_in_progress) and self.on_release:
-            self.on_release()
+        is_released, is_in_progress = (await self._call("/v1/release", {}, wire.released, deadline)).value
+        self._after_release(is_released=is_released, is_in_progress=is_in_progress)
         return is_released
 
     async def try_release(self, deadline: float | None = None) -> bool:
@@ -113,6 +113,22 @@ class GrantState:
             log.warning("%s: checkpoint=%r", _LATE_COPY, checkpoint.name)
         return answer.value
 
+    def warn_of_hold(self, cause: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("%s: tenant=%r key=%r cause=%r", _NO_OUTCOME, self.tenant, self.key, cause)
+
+    def _keep_completion(self, call: Call, reply: Reply, expires_at_unix_ms: int) -> None:
+        # Only its own region completes a `local` grant, which has epoch 0.
+        if self.granted.fencing.epoch > 0:
+            self._recent.get().keep(call, reply, expires_at_unix_ms)
+
+    def _after_release(self, *, is_released: bool, is_in_progress: bool) -> None:
+        # A resent call is stale if a lost Reserve was granted in between. Other states do not count: after a
+        # completion the request has run, and a failover may bring its grant back.
+        if (is_released or is_in_progress) and self.on_release:
+            self.on_release()
+
     async def _call[T](
         self, target: str, fields: wire.Json, decode: Callable[[wire.Json], T], deadline: float | None
     ) -> Answer[T]:
@@ -132,9 +148,10 @@ class KeepAlive:
     def __init__(self, grant: GrantState, limit: float) -> None:
         self._grant = grant
         self._is_stopped = False
-        self._has_warned = False
         self._extension: Signal | None = None
         self._cancel: Cancel
+        self.extensions = 0
+        """How many have ended, with any result."""
         self.until = grant.runtime.now() + limit
         self._schedule(self._until_due())
 
@@ -142,30 +159,18 @@ class KeepAlive:
         self._is_stopped = True
         self._cancel()
 
-    async def stop_after(self, grace: float, timeout: float, cause: str | None = None) -> None:
+    async def stop_and_wait(self, timeout: float) -> None:
+        """Waits for an extension in flight, which would replace the lease that is set next."""
+        self.stop()
+        if self._extension:
+            await self._extension.wait(timeout)
+
+    async def stop_after(self, grace: float, timeout: float) -> None:
         """Stops, and makes the lease last for work that may continue, even if this process ends."""
-        grant, started = self._grant, self._grant.runtime.now()
-        self._warn(cause)
-        await self._stop_and_wait(timeout)
-        now = grant.runtime.now()
-        await self._set_last_lease(min(grace, self.until - now, _MAX_LEASE), timeout - (now - started), cause)
-
-    async def lapse_now(self, timeout: float, cause: str | None) -> bool:
-        """Stops, and shortens the lease to the store's minimum. Returns whether the store has confirmed that."""
-        grant, started = self._grant, self._grant.runtime.now()
-        self._warn(cause)
-        if not await self._stop_and_wait(timeout):
-            return False
-        try:
-            return await grant.extend(_MIN_LEASE, timeout - (grant.runtime.now() - started), cause)
-        except StoreError:
-            return False
-
-    def _warn(self, cause: str | None) -> None:
-        grant = self._grant
-        if cause and grant.granted.holds and not self._has_warned:
-            self._has_warned = True
-            log.warning("%s: tenant=%r key=%r cause=%r", _NO_OUTCOME, grant.tenant, grant.key, cause)
+        started = self._grant.runtime.now()
+        await self.stop_and_wait(timeout)
+        now = self._grant.runtime.now()
+        await self._set_last_lease(min(grace, self.until - now, _MAX_LEASE), timeout - (now - started), None)
 
     async def _set_last_lease(self, at_least: float, timeout: float | None, cause: str | None) -> None:
         """A cause is sent even if the lease is long enough, and then leaves its end where it is."""
@@ -173,11 +178,6 @@ class KeepAlive:
         if left > 0 and (cause or left < at_least):
             with contextlib.suppress(StoreError):
                 await self._grant.extend(max(left, at_least, _MIN_LEASE), timeout, cause)
-
-    async def _stop_and_wait(self, timeout: float) -> bool:
-        """Returns whether no extension is in flight any more: it would replace the lease that is set next."""
-        self.stop()
-        return self._extension is None or await self._extension.wait(timeout)
 
     def _until_due(self) -> float:
         # After a third of the lease there is time for two more tries and a slow response.
@@ -191,7 +191,8 @@ class KeepAlive:
         extension = self._extension = grant.runtime.signal()
         try:
             if not self._is_stopped and grant.runtime.now() >= self.until:
-                self._warn("timeout")
+                if grant.granted.holds:
+                    grant.warn_of_hold("timeout")
                 await self._set_last_lease(0.0, None, "timeout")
             # Under a stale grant the work continues, since it cannot be aborted safely, and its outcome is reported.
             elif not self._is_stopped and await grant.extend(grant.granted.lease):
@@ -199,12 +200,13 @@ class KeepAlive:
         except StoreError:
             self._schedule((grant.remaining() or grant.granted.lease) / (10 if grant.caller.try_resend() else 3))
         finally:
+            self.extensions += 1
             extension.set()
 
 
 @functools.cache
-def _warn_of_size() -> None:
-    """Middleware and jobs store the outcome alone in place of such a response, so no caller sees the error."""
+def warn_of_size() -> None:
+    """The outcome alone is stored in place of such a response, so no caller sees an error."""
     log.warning(
         "the store refuses a response as too large, so retries will not get it: "
         "raise max_envelope_body_bytes on every node"

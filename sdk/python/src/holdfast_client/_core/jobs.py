@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from weakref import WeakSet
 
-from .._http.envelopes import decode_envelope, encode_outcome, header
+from .._http.envelopes import decode_envelope, encode_outcome, header, with_headers
 from .._http.rules import MAX_BODY_BYTES, is_never_stored
 from ..errors import GrantExpiredError, HoldfastError, NotExecutedError, NotNow, StoreError
 from ..execution import EXECUTION, STEP, Execution, Step, bound, in_step
@@ -23,18 +23,22 @@ from ..model import (
     ReplayUnavailable,
     Result,
 )
-from .completion import Completion
+from . import completion
+from .ending import Ending, WorkKind
 from .grant import GrantState, KeepAlive
 from .named_errors import NamedErrors, disposition_after, excluded
 from .runtime import log
 from .store import Reservation, Store
+from .wire import Ended
 
 type Effect = Callable[[Execution], Awaitable[Envelope]]
 
 # Completes a key without a result. Released clients know no other reason that fits.
 UNAVAILABLE = encode_outcome(200, "size-exceeded", None)
 
-_GRACE_TIMEOUT = 5.0
+# How long a job without a result waits for the store.
+_END_LIMIT = 5.0
+_ENVELOPE_REFUSALS = ("envelope-too-large", "envelope-invalid", "body-too-large")
 _OMITTED = "omitted-arguments-sha256"
 _RELEASED_AT = "_holdfast_released_at_ns"
 _expecting_retry: WeakSet[Execution] = WeakSet()
@@ -169,11 +173,18 @@ async def _run(
         raise NotExecutedError(ReplayUnavailable(outcome.envelope.status, withheld))
     if not isinstance(outcome, GrantState):
         raise NotExecutedError(outcome)
-    return await _execute(store, outcome, effect, retention, work_limit, [(_OMITTED, omitted)] if omitted else ())
+    added = [(_OMITTED, omitted)] if omitted else ()
+    return await _execute(store, outcome, effect, retention, work_limit, added, reservation.kind)
 
 
 async def _execute(
-    store: Store, grant: GrantState, effect: Effect, retention: float | None, work_limit: float, added: Headers = ()
+    store: Store,
+    grant: GrantState,
+    effect: Effect,
+    retention: float | None,
+    work_limit: float,
+    added: Headers = (),
+    kind: WorkKind | None = None,
 ) -> Result:
     try:
         grant.start()
@@ -187,25 +198,29 @@ async def _execute(
             returned = await effect(execution)
         envelope = _storable(returned)
     except BaseException as error:
-        # Unless the effect says otherwise, it is unknown what was executed: the lease expires, and the policy decides.
-        keep_alive.stop()
         if isinstance(error, NotNow) and is_spent(error, started_ns):
             expect_retry(execution)
         elif isinstance(error, NotNow):
             spent(error)
             execution.disposition = "released"
-        cause = f"exception {type(error).__name__}"
         if isinstance(error, Exception):
-            await _leave_unrecorded(grant, keep_alive, execution, cause)
-        elif not isinstance(error, GeneratorExit):
-            # A cancellation or an exit must not wait for the store.
-            grant.runtime.spawn(lambda: keep_alive.stop_after(0.0, _GRACE_TIMEOUT, cause))
+            ending = _ending(execution, kind)
+            ending.exception, ending.may_continue = type(error).__name__, not ending.is_retried_at_once
+            await completion.end(grant, keep_alive, ending, _END_LIMIT)
+        else:
+            # A cancellation or an exit must not wait for the store. It may cut the work anywhere, whatever that stated.
+            keep_alive.stop()
+            ending = Ending(kind=kind, exception=type(error).__name__, may_continue=True)
+            if not isinstance(error, GeneratorExit):
+                grant.runtime.spawn(lambda: completion.end(grant, keep_alive, ending, _END_LIMIT))
         raise
     finally:
         grant.is_finished = True
     if execution.disposition in ("released", "lapses"):
-        cause = f"status {envelope.status}" if envelope.status >= 400 else None
-        is_released = await _leave_unrecorded(grant, keep_alive, execution, cause)
+        ending = _ending(execution, kind)
+        ending.response = Envelope(envelope.status) if ending.disposition else None
+        ended = await completion.end(grant, keep_alive, ending, _END_LIMIT)
+        is_released = ending.disposition == "released" and isinstance(ended, Ended) and ended.outcome == "released"
         result = Result(envelope, "released" if is_released else "unknown")
     else:
         result = await _record(store, grant, keep_alive, envelope, retention, added)
@@ -218,35 +233,46 @@ async def _record(
     store: Store, grant: GrantState, keep_alive: KeepAlive, envelope: Envelope, retention: float | None, added: Headers
 ) -> Result:
     """Raises no `StoreError`: the effect was executed, and a definite one would state the opposite."""
+    outcome = encode_outcome(envelope.status, "size-exceeded", None)
     # A node may close the connection of an oversized request before its refusal is read.
-    unavailable = "size-exceeded" if len(envelope.body) > MAX_BODY_BYTES else None
-    sent = encode_outcome(envelope.status, unavailable, None) if unavailable else envelope
-    sent = replace(sent, headers=[*sent.headers, *added])
-    completion = Completion(store, grant, keep_alive, sent, retention, unavailable)
+    sent = with_headers(outcome if len(envelope.body) > MAX_BODY_BYTES else envelope, added)
+
+    async def complete(deadline: float | None) -> Result:
+        nonlocal sent
+        try:
+            completed = await grant.complete(sent, retention, deadline)
+        except StoreError as error:
+            if error.code not in _ENVELOPE_REFUSALS:
+                raise
+            # Unlike an End, a Complete is refused beyond the limits of a node. The outcome alone always fits.
+            sent = outcome
+            completed = await grant.complete(sent, retention, deadline)
+        keep_alive.stop()
+        if completed.recorded == "late":
+            return await _first_result(store, grant, envelope)
+        return Result(envelope, "executed")
+
     try:
-        recorded = await store.runtime.detach(completion.run, lambda _: None)
+        return await store.runtime.detach(completion.Completion(grant, keep_alive, complete).run, lambda _: None)
     except StoreError as error:
         log.error("the result of a job was not recorded: %s", error)
         return Result(envelope, "unrecorded", error)
-    if not isinstance(recorded, Replay):
-        return Result(envelope, "executed")
-    first = decode_envelope(recorded.envelope)
-    return Result(first, "replayed") if isinstance(first, Envelope) else Result(envelope, "unrecorded")
 
 
-async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution: Execution, cause: str | None) -> bool:
-    """Returns whether the key was released."""
-    if execution.disposition == "released":
-        keep_alive.stop()
-        return await grant.try_release()
-    if execution.grace or execution not in _expecting_retry:
-        await keep_alive.stop_after(execution.grace, _GRACE_TIMEOUT, cause)
-    elif grant.stays_flagged:
-        keep_alive.stop()
-        await grant.try_release()
-    else:
-        await keep_alive.lapse_now(_GRACE_TIMEOUT, cause)
-    return False
+async def _first_result(store: Store, grant: GrantState, own: Envelope) -> Result:
+    """Returns the result of another execution, which was recorded first."""
+    record = await store.lookup(grant.tenant, grant.key)
+    if not (record and record.envelope):
+        raise StoreError("key-unknown", "another response was recorded first, and has expired", False)
+    first = decode_envelope(record.envelope)
+    return Result(first, "replayed") if isinstance(first, Envelope) else Result(own, "unrecorded")
+
+
+def _ending(execution: Execution, kind: WorkKind | None) -> Ending:
+    """Returns what a job without a result has stated. The `lapses` of `expect_retry` is no statement of the job."""
+    if execution.disposition == "lapses" and execution in _expecting_retry and not execution.grace:
+        return Ending(kind=kind, is_retried_at_once=True)
+    return Ending(kind=kind, disposition=execution.disposition, grace=execution.grace)
 
 
 def _storable(result: object) -> Envelope:

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from ..errors import StoreError
-from ..model import Completed
 from . import wire
-from .caller import Answer, Call, Caller
+from .caller import Call, Caller
 from .rounds import Rounds, run_batch
+from .runtime import Reply
 from .view import Node, parse_epoch
 
 _MAX_COMPLETIONS, _MAX_BYTES, _MAX_AGE = 32_768, 32 * 1024 * 1024, 60.0
@@ -31,6 +31,7 @@ _Epochs = dict[tuple[str, int], int]
 
 @dataclass(slots=True)
 class _Kept:
+    target: str
     body: bytes
     epoch: tuple[str, int, int]
     confirmed_at: float
@@ -49,13 +50,14 @@ class RecentCompletions:
         self._turn = 0
         self._rounds = Rounds(caller, lambda: bool(self._queue), self._round)
 
-    def keep(self, call: Call, answer: Answer[Completed]) -> None:
-        epoch, now = parse_epoch(answer.reply.headers.get("holdfast-epoch")), self._caller.runtime.now()
-        if not self._caller.settings.elsewhere or not epoch or answer.value.recorded == "late":
+    def keep(self, call: Call, reply: Reply, expires_at_unix_ms: int) -> None:
+        """Takes a Complete or an End whose response the store has stored."""
+        epoch, now = parse_epoch(reply.headers.get("holdfast-epoch")), self._caller.runtime.now()
+        if not self._caller.settings.elsewhere or not epoch:
             return
         # The key of an expired record may have been used again.
-        until = now + min(_MAX_AGE, answer.value.expires_at_unix_ms / 1000 - time.time())
-        kept = _Kept(wire.to_json(call.body or {}), epoch, now, until)
+        until = now + min(_MAX_AGE, expires_at_unix_ms / 1000 - time.time())
+        kept = _Kept(call.target, wire.to_json(call.body or {}), epoch, now, until)
         with self._lock:
             self._queue.append(kept)
             self._bytes += len(kept.body)
@@ -91,8 +93,8 @@ class RecentCompletions:
         caller = self._caller
         try:
             if caller.runtime.now() < kept.until:
-                call = Call("/v1/complete", json.loads(kept.body))
-                await caller.send_once(node, call, wire.completed, caller.settings.attempt_timeout)
+                call = Call(kept.target, json.loads(kept.body))
+                await caller.send_once(node, call, _outcome, caller.settings.attempt_timeout)
             kept.is_settled = True
         except StoreError as error:
             kept.is_settled = wire.retry_after(error) is None and not error.is_access_denied
@@ -106,6 +108,10 @@ def _of_ended_epochs(waiting: list[_Kept], current: _Epochs) -> list[_Kept]:
     for kept in ended:
         kept.is_settled = last[kept.epoch] - kept.confirmed_at > _REPEATED_SPAN
     return [kept for kept in reversed(ended) if not kept.is_settled]
+
+
+def _outcome(answer: wire.Json) -> str:
+    return answer["outcome"]
 
 
 def _epochs(answer: wire.Json) -> _Epochs:

@@ -3,14 +3,16 @@
 import os
 import time
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any
 from urllib.parse import quote, urlencode
 
 from .. import keys, model
+from .._http.callers import Sender
 from .._traffic.reporter import Reporters
 from ..errors import StoreError
 from . import wire
 from .caller import Answer, Call, Caller
+from .ending import WorkKind
 from .grant import GrantState
 from .local_endpoints import LocalEndpoints
 from .recent_completions import RecentCompletions
@@ -18,8 +20,6 @@ from .runtime import PerProcess
 from .trail import Trail
 from .view import parse_epoch
 from .withdrawals import Withdrawals
-
-type WorkKind = Literal["job", "signed_webhook", "unverified_webhook"]
 
 _NONCE_BYTES = 16
 # The name under which the store pauses this process, if its attempts keep ending as held.
@@ -40,8 +40,8 @@ class Reservation:
     fails_closed: bool = False
     """Nothing is executed if the call fails, so a grant that the call leaves behind can be released."""
     repeatable: bool = False
-    caller: bytes | None = None
-    """The digest of the credentials and the host name of a request. The key belongs to it, unless it is `shared`."""
+    sender: Sender | None = None
+    """Who has sent a request. The key belongs to that caller, unless it is `shared`."""
     shared: bool = False
     correlation_id: str | None = None
     kind: WorkKind | None = None
@@ -66,7 +66,7 @@ class Store:
         self.reporters = Reporters(caller)
         self._local_endpoints = LocalEndpoints()
         self._recent = PerProcess(lambda: RecentCompletions(caller))
-        self._withdrawals = PerProcess(lambda: Withdrawals(caller, self.lookup))
+        self._withdrawals = PerProcess(lambda: Withdrawals(caller))
 
     async def reserve(self, reservation: Reservation) -> Reserved:
         """Reserves a key. If the caller is cancelled, the call goes on, and its grant is released."""
@@ -93,20 +93,26 @@ class Store:
             is_local=self._local_endpoints.has(tenant, reservation.endpoint),
             is_new_request=is_new_request,
         )
+        were_definite = True
         try:
-            answer = await (self._trace(call, trail) if trail else self.caller.call(call, wire.reserve_outcome))
+            answer = await self._send_reserve(call, trail)
+            if isinstance(answer.value, model.OtherCaller) and answer.value.digest_fields and reservation.sender:
+                were_definite = answer.earlier_were_definite
+                reservation.sender.add_joint_digest(answer.value.digest_fields)
+                call = replace(call, body={**(call.body or {}), "sender": reservation.sender.members})
+                answer = await self._send_reserve(call, trail)
         except StoreError as error:
-            if reservation.fails_closed and not error.definite:
-                self._withdrawals.get().add(tenant, key, call)
+            if reservation.fails_closed and not (error.definite and were_definite):
+                self._withdrawals.get().add(call)
             raise
-        outcome = answer.value
+        outcome, were_definite = answer.value, were_definite and answer.earlier_were_definite
         if isinstance(outcome, wire.Granted):
             self._local_endpoints.record_grant(tenant, reservation.endpoint, outcome)
-            outcome = self._grant(tenant, key, outcome, answer.sent_at, None if answer.earlier_were_definite else call)
-        elif reservation.fails_closed and not answer.earlier_were_definite and not isinstance(outcome, model.Replay):
+            outcome = self._grant(tenant, key, outcome, answer.sent_at, None if were_definite else call)
+        elif reservation.fails_closed and not were_definite and not isinstance(outcome, model.Replay):
             # An outcome such as in_doubt says nothing about an earlier send that was lost.
-            self._withdrawals.get().add(tenant, key, call)
-        return Reserved(outcome, answer.reply.headers.get("holdfast-epoch"), answer.earlier_were_definite)
+            self._withdrawals.get().add(call)
+        return Reserved(outcome, answer.reply.headers.get("holdfast-epoch"), were_definite)
 
     async def keep(self, reservation: Reservation, delivery: model.Request, deadline: float) -> bool:
         """Reports a delivery that has not completed its key. Returns whether the store has taken its event over."""
@@ -228,7 +234,7 @@ class Store:
             "client_version": reservation.client_version or self.caller.settings.client_version or None,
             "lease_ms": None if reservation.lease is None else wire.millis(reservation.lease),
             "repeatable": reservation.repeatable or None,
-            "caller": reservation.caller and reservation.caller.hex(),
+            "sender": reservation.sender and reservation.sender.members,
             "shared": reservation.shared or None,
             "correlation_id": reservation.correlation_id,
             "kind": reservation.kind,
@@ -236,7 +242,11 @@ class Store:
             "worker": _WORKER.get() if reservation.kind in ("job", "signed_webhook") else None,
         }
 
-    async def _trace(self, call: Call, trail: Trail) -> Answer[wire.Granted | model.Replay | model.NotGranted]:
+    async def _send_reserve(
+        self, call: Call, trail: Trail | None
+    ) -> Answer[wire.Granted | model.Replay | model.NotGranted]:
+        if trail is None:
+            return await self.caller.call(call, wire.reserve_outcome)
         reserves = self.caller.looks.reserves
         trail.begin(call.body or {}, self.runtime.now(), self.caller.view.watcher.late_after)
         reserves.add(trail)
@@ -251,7 +261,7 @@ class Store:
         grant = GrantState(self.caller, self._recent, tenant, key, granted, sent_at)
         if lost:
             # A lost send that arrives after the release is granted anew.
-            grant.on_release = lambda: self._withdrawals.get().add(tenant, key, lost)
+            grant.on_release = lambda: self._withdrawals.get().add(lost)
         if grant.remaining() > 0:
             return grant
         grant.abandon()

@@ -5,7 +5,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 from .. import model
 from ..errors import StoreError
@@ -13,6 +13,7 @@ from .runtime import NodeError, Reply
 from .verdict import PeekAnswer
 
 type Json = Mapping[str, Any]
+type Unavailable = Literal["size-exceeded", "streaming"]
 
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
 # An intermediary that answers with one of these has not passed the request on.
@@ -48,6 +49,24 @@ class Granted:
     holds: bool
 
 
+@dataclass(slots=True)
+class Ended:
+    """What the store has decided after an End. proto/holdfast/v1/reservations.proto describes the members."""
+
+    outcome: Literal["stored", "released", "held", "lapses", "late", "stale_token"]
+    expires_at_unix_ms: int | None
+    outcome_unknown: bool
+    unavailable: Unavailable | None
+    cause: str | None
+    first: model.Replay | None
+    state: str | None
+
+    @property
+    def status(self) -> Literal["executed", "released", "unknown"]:
+        """The `Idempotency-Status` of a response that is not late."""
+        return "executed" if self.outcome == "stored" else "released" if self.outcome == "released" else "unknown"
+
+
 def millis(seconds: float) -> int:
     """Converts seconds to whole milliseconds, rounded up."""
     return math.ceil(round(seconds * 1000, 6))
@@ -55,7 +74,7 @@ def millis(seconds: float) -> int:
 
 def to_json(call: Json) -> bytes:
     """Raises `ValueError` for NaN. A long body is inserted afterwards: base64 needs no escapes, which are slow."""
-    name = "request" if "request" in call else "envelope"
+    name = "request" if "request" in call else "response" if "response" in call else "envelope"
     body = call[name]["body_base64"] if name in call else ""
     if len(body) < _LONG_BODY:
         return _JSON.encode(call).encode()
@@ -131,7 +150,7 @@ def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:
         case "mismatch":
             return model.Mismatch()
         case "other_caller":
-            return model.OtherCaller()
+            return _other_caller(answer)
         case "in_progress":
             return model.InProgress(answer["retry_after_ms"] / 1000)
         case "outcome_unknown":
@@ -155,7 +174,7 @@ def peek_outcome(answer: Json) -> model.Replay | model.Mismatch | PeekAnswer:
         case "mismatch":
             return model.Mismatch()
         case "other_caller":
-            return model.OtherCaller()
+            return _other_caller(answer)
         case "unused" if answer["confirmed"] is True:
             return PeekAnswer.UNUSED
         case "unused":
@@ -178,6 +197,23 @@ def claim_outcome(answer: Json) -> Granted | model.NotClaimable | model.Limited:
 
 def completed(answer: Json) -> model.Completed:
     return model.Completed(_one_of(answer["recorded"], "answer", "repeated", "late"), int(answer["expires_at_unix_ms"]))
+
+
+def ended(answer: Json) -> Ended:
+    outcome = _one_of(answer["outcome"], "stored", "released", "held", "lapses", "late", "stale_token")
+    return Ended(
+        outcome=outcome,
+        expires_at_unix_ms=int(answer["expires_at_unix_ms"]) if outcome == "stored" else None,
+        outcome_unknown=answer.get("outcome_unknown") is True,
+        unavailable=answer.get("unavailable") or None,
+        cause=answer.get("cause"),
+        first=_replay(answer["first"]) if answer.get("first") else None,
+        state=answer.get("state"),
+    )
+
+
+def is_completed(answer: Json) -> bool:
+    return answer["completed"] is True
 
 
 def is_current(answer: Json) -> bool:
@@ -272,6 +308,10 @@ def health(answer: Json) -> bool:
 def _replay(answer: Json) -> model.Replay:
     times = int(answer["completed_at_unix_ms"]), int(answer["expires_at_unix_ms"])
     return model.Replay(envelope(answer["envelope"]), *times, _fencing(answer))
+
+
+def _other_caller(answer: Json) -> model.OtherCaller:
+    return model.OtherCaller(str(answer.get("advice") or ""), tuple(answer.get("digest_fields") or ()))
 
 
 def _granted(answer: Json) -> Granted:

@@ -7,11 +7,9 @@ returned no grant. So a grant for this nonce was never executed, and releasing i
 import json
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ..errors import StoreError
-from ..model import Record
 from . import wire
 from .caller import Call, Caller
 from .rounds import Rounds, run_batch
@@ -25,9 +23,7 @@ _MAX_BATCH = 128
 
 @dataclass(slots=True)
 class _Failed:
-    tenant: str
-    key: str
-    reserve: Call
+    withdraw: Call
     size: int
     until: float
     checks_left: int = _CHECKS
@@ -36,24 +32,22 @@ class _Failed:
 class Withdrawals:
     """The failed reserves of one process."""
 
-    def __init__(self, caller: Caller, lookup: Callable[[str, str], Awaitable[Record | None]]) -> None:
+    def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._lookup = lookup
         self._lock = threading.Lock()
         self._queue = deque[_Failed]()
         # Including the calls that are being checked.
         self._count = self._bytes = 0
         self._rounds = Rounds(caller, lambda: bool(self._queue), self._round)
 
-    def add(self, tenant: str, key: str, reserve: Call) -> None:
+    def add(self, reserve: Call) -> None:
         """Takes a call that has ended, and whose request is not executed."""
         size, until = len(json.dumps(reserve.body)), self._caller.runtime.now() + _MAX_AGE
         with self._lock:
             # The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
             if self._count < _MAX_RESERVES and self._bytes + size <= _MAX_BYTES:
                 self._count, self._bytes = self._count + 1, self._bytes + size
-                resend = replace(reserve, wait=0.0, deadline=None, is_new_request=False)
-                self._queue.append(_Failed(tenant, key, resend, size, until))
+                self._queue.append(_Failed(Call("/v1/withdraw", reserve.body, reserve.key), size, until))
         self._rounds.wake()
 
     async def _round(self) -> None:
@@ -69,7 +63,8 @@ class Withdrawals:
                 return True
             failed = self._queue.popleft()
         try:
-            await self._check(failed)
+            is_completed = (await self._caller.call(failed.withdraw, wire.is_completed)).value
+            failed.checks_left = 0 if is_completed else failed.checks_left - 1
         except StoreError as error:
             if error.retry_after is not None or error.is_access_denied:
                 return False
@@ -81,13 +76,3 @@ class Withdrawals:
                 else:
                     self._count, self._bytes = self._count - 1, self._bytes - failed.size
         return True
-
-    async def _check(self, failed: _Failed) -> None:
-        # Without the lookup, the resend would make a grant where there is none.
-        record = await self._lookup(failed.tenant, failed.key)
-        if record and record.state == "held":
-            answer = await self._caller.call(failed.reserve, wire.reserve_outcome)
-            if isinstance(answer.value, wire.Granted):
-                body = {"tenant": failed.tenant, "key": failed.key, "token": answer.value.token}
-                await self._caller.call(Call("/v1/release", body, failed.reserve.key, is_of_grant=True), dict)
-        failed.checks_left = 0 if record and record.state == "completed" else failed.checks_left - 1

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from ..keys import InvalidKeyError, parse_header_value
 from ..model import Headers
 from . import callers, problems
-from .envelopes import header
+from .envelopes import MAX_LINES, MAX_LINES_BYTES, MAX_NAME_BYTES, header
 from .problems import Refusal
 from .rules import EffectiveRules, is_never_stored
 
@@ -109,7 +109,7 @@ def described_headers(headers: Headers, selected: Collection[str] | None) -> Hea
     """
     lines = [line for line in headers if not is_never_stored(line[0])]
     if selected is not None:
-        lines = [line for line in lines if callers.kind(line[0]) != "secret" or line[0] in selected]
+        lines = [line for line in lines if not callers.is_secret(line[0]) or line[0] in selected]
     if not _fits(lines) and selected is not None:
         lines = [line for line in lines if line[0] in selected or line[0] in ("content-type", "content-encoding")]
     return lines if _fits(lines) else None
@@ -119,7 +119,7 @@ def kept_headers(headers: Headers, id_header: str | None) -> Headers | None:
     """Returns the headers that the receiver of a webhook needs; `None` if they exceed the limits of a node."""
 
     def is_kept(name: str) -> bool:
-        if callers.kind(name) == "secret":
+        if callers.is_secret(name):
             return not _SIGNATURE_WORDS.isdisjoint(re.split("[-_]", name))
         return not is_never_stored(name)
 
@@ -143,7 +143,7 @@ def imf_fixdate(text: str) -> float | None:
 
 def _fits(lines: Headers) -> bool:
     size = sum(len(name) + len(value) for name, value in lines)
-    return len(lines) <= 128 and size <= 32 * 1024 and all(len(name) <= 256 for name, _ in lines)
+    return len(lines) <= MAX_LINES and size <= MAX_LINES_BYTES and all(len(name) <= MAX_NAME_BYTES for name, _ in lines)
 
 
 def _check_first_sent(headers: Headers, key: KeyHeader | None, unix_time: float, window: float) -> Refusal | None:

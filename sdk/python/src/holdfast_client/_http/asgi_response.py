@@ -126,7 +126,8 @@ class Outgoing:
         if not self._recorder.is_buffering:
             return False
         self._last = message
-        self._attempt.finish()
+        if not self._recorder.awaits_return:
+            self._attempt.finish()
         stack.push(self._on_teardown)
         return True
 

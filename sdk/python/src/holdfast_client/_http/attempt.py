@@ -1,44 +1,39 @@
-"""A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse."""
+"""A started execution of a request. It reports how that has ended, and the store decides what happens to the key."""
 
 import hashlib
 import math
 import time
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
-from .._core import jobs
-from .._core.completion import ENVELOPE_REFUSALS, Completion, Recorded
-from .._core.grant import GrantState, KeepAlive
+from .._core import completion, jobs
+from .._core.ending import Ending
+from .._core.grant import GrantState, KeepAlive, warn_of_size
 from .._core.runtime import log
 from .._core.store import Reservation
+from .._core.wire import Ended, Unavailable
 from ..errors import NotNow, StoreError
 from ..execution import TRACING_HEADERS, Execution, effects_of
-from ..model import Envelope, Headers, Replay
-from . import cookies, exceptions, grpc_web, problems, redirects
+from ..model import Envelope, Headers, Replay, Request
+from . import cookies, exceptions, problems
 from .delivery import Delivery
 from .engine import PASSED, Admitted
 from .envelopes import (
     REQUEST_SHA256,
-    UNKNOWN_MARK,
     Marks,
     Outcome,
-    Unavailable,
-    as_outcome,
     as_unknown,
     decode_envelope,
-    encode_outcome,
-    encode_response,
+    ending_of,
     header,
+    is_plain_success,
     with_advice,
     with_headers,
     with_length,
 )
 from .problems import Refusal
-from .rules import RECORDED, REDIRECTS, Ending
 from .upload import Upload
 
 _PAGE_HEADERS = ("x-frame-options", "content-security-policy")
-# What timeout middleware answers.
-_TIMEOUTS = (408, 503, 504)
 _UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers"
 
 
@@ -57,8 +52,19 @@ def replay(stored: Replay, marks: Marks, admitted: Admitted, *, is_partial: bool
     return with_length(Envelope(response.status, response.body, headers))
 
 
+@dataclass(slots=True)
+class Response:
+    """A response of the application. With `unavailable` it has no body, and `sha256` is that of the whole one."""
+
+    status: int
+    headers: Headers = field(repr=False)
+    body: bytes = field(default=b"", repr=False)
+    unavailable: Unavailable | None = None
+    sha256: str | None = None
+
+
 class Attempt:
-    """Its lease is extended until one of `record`, `leave_unrecorded`, `give_up_key` and `die` is called."""
+    """Its lease is extended until `end` or `die` is called."""
 
     def __init__(
         self,
@@ -78,10 +84,12 @@ class Attempt:
         """The application has raised an exception that is no answer. Its framework may turn that into a 500."""
         self._answer: Envelope | None = None
         """The response that an exception stands for."""
-        self.has_error_page = False
+        self._has_error_page = False
         """A 500 is the framework's page for an unhandled exception. It may show a traceback, and is not stored."""
         self.not_now: NotNow | None = None
         """With this exception the application has stated that it did nothing. That of an inner job does not count."""
+        self.is_stored = False
+        """Every retry gets the response, and is not told that its outcome is unknown."""
         self._started_ns = time.perf_counter_ns()
         self._delivery = delivery
         self._has_broken_off = False
@@ -95,83 +103,20 @@ class Attempt:
         self._grant = grant
         self._upload = upload
         self._effects = effects_of(self.execution)
-        self._judged: Ending = "lapses"
-        """The ending of the response, unless an exception or the application decides otherwise."""
-        self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit)
-        self._shared.running.add(self._keep_alive)
-
-    def encode(self, response: Envelope) -> Envelope:
-        """Returns what is stored of a response. Warns if that lacks its session, or the protection of its page."""
-        rules, headers = self.endpoint.rules, response.headers
-        is_page = (header(headers, "content-type") or "").startswith("text/html")
-        for name in ("set-cookie", *(_PAGE_HEADERS if is_page else ())):
-            if header(headers, name) and not (rules.names_header(name) or rules.stores_header(name)):
-                self._shared.warn_once(f"{_UNSTORED}: endpoint=%r header={name}", self.endpoint.name)
-        lines = (*encode_response(response, rules).headers, *cookies.stored(self._admitted, headers))
-        if grpc_web.is_response(response.status, headers):
-            of_call = [(name, value) for name in grpc_web.STORED_HEADERS if (value := header(headers, name))]
-            lines += tuple(line for line in of_call if not rules.stores_header(line[0]))
-        return Envelope(response.status, response.body, lines)
-
-    def encode_failure(self) -> Envelope:
-        """Returns what is stored for an exception."""
-        return self.encode(problems.handler_failed().response(self.endpoint.rules, pages=self._shared.pages))
+        self._outlasted: tuple[Response, Ended | StoreError] | None = None
+        """The application works on after this response, and the store has not settled the key."""
+        self._work_until = self._shared.runtime.now() + self.endpoint.rules.given.work_limit
+        self._keep_alive = self._start_extending()
 
     def work_time_left(self) -> float:
-        return max(self._keep_alive.until - self._shared.runtime.now(), 0.0)
+        return max(self._work_until - self._shared.runtime.now(), 0.0)
 
-    def begin_response(self, status: int, headers: Headers) -> bool:
-        """Judges the head of a response. Returns whether `judge_call` still needs its whole body."""
-        rules = self.endpoint.rules
-        # Stored, the response to a body that broke would be the outcome of the whole one. But the application's own
-        # limit on the size refuses that too.
-        if self._upload.is_broken and status != 413:
-            self._judged = "failed" if rules.regrants and rules.given.on_failure != "lapse" else "lapses"
-            return False
-        has_retry_after = header(headers, "retry-after") is not None
-        self._judge(status, has_retry_after=has_retry_after, may_have_run=status in self._effects.received)
-        is_call = grpc_web.is_response(status, headers)
-        return is_call and not self.judge_call(headers, None) and self.execution.disposition is None
-
-    def judge_call(self, headers: Headers, body: bytes | None) -> bool:
-        """Lets the status of a gRPC-Web call decide. Returns whether it could be read."""
-        if call := grpc_web.read_status(headers, body):
-            status = grpc_web.HTTP_STATUSES[call.code]
-            self._judge(status, has_retry_after=call.invites_retry, may_have_run=call.may_have_run, is_grpc=True)
-        return call is not None
-
-    def ending(self, status: int) -> Ending:
-        chosen = self.execution.disposition
-        if self._has_broken_off:
-            return "lapses"
-        if self.not_now and status >= 400:
-            return "released"
-        if self.is_exception(status) and chosen is None:
-            is_stored = self.endpoint.rules.stores_exceptions and not self._upload.is_broken
-            ending = "stored_failure" if is_stored else "lapses"
-        elif self.is_exception(status) and chosen == "stored" and (self._effects.saga or self._effects.has_receipt):
-            # A retry or a worker can still record the response of the saga or the transaction.
-            ending = "lapses"
-        else:
-            ending = chosen or self._judged
-        # A stored failure would keep the worker for receipts from completing the key with the committed response.
-        return "lapses" if ending == "stored_failure" and self._effects.has_receipt else ending
-
-    def has_failed(self, status: int) -> bool:
-        """Whether a response that is not stored is a failure, and the application has not said what was executed."""
-        is_released = self.ending(status) == "released"
-        by_setting = self.endpoint.rules.given.on_failure == "release" and status >= 400
-        return self.execution.disposition is None and (by_setting or not is_released)
-
-    def is_exception(self, status: int) -> bool:
-        """Whether a response was made from an exception."""
-        return self.has_raised and status >= 500 and not self.not_now
-
-    def note_exception(self, error: BaseException | None) -> None:
-        """The application has not handled this exception."""
+    def note_exception(self, error: BaseException | None, *, has_responded: bool = False) -> None:
+        """The application has not handled this exception. If it `has_responded` before, that response stands."""
         self.note_cause(error)
         self._answer = exceptions.answer_of(error, self._shared.pages)
-        self.has_raised = self.has_error_page = self._answer is None
+        self.has_raised = self._answer is None
+        self._has_error_page = self.has_raised and not has_responded
 
     def note_cause(self, error: BaseException | None) -> None:
         """The response may be made from this exception, and so may have the status of another service."""
@@ -181,11 +126,6 @@ class Attempt:
         may_release = self.execution.disposition in (None, "released") or self._effects.is_lapse_implied
         if isinstance(error, NotNow) and may_release and not jobs.is_spent(error, self._started_ns):
             self.not_now = error
-
-    async def answer_not_now(self, error: NotNow) -> Envelope:
-        """Releases the key, and returns the response that invites the retry."""
-        headers = [("retry-after", str(max(math.ceil(error.retry_after), 0)))]
-        return with_length(Envelope(503, b"", await self.leave_unrecorded(503, headers)))
 
     def break_off(self) -> None:
         """The body of the response will not end. The application may do its work while it writes that."""
@@ -205,170 +145,147 @@ class Attempt:
         """The response is complete. What the application does from now on is outside of the execution."""
         self._grant.is_finished = True
 
-    async def die(self) -> None:
-        """The application has ended without a response. Its framework or server answers."""
-        if (answer := self._answer) and not self._has_broken_off:
-            self.begin_response(answer.status, answer.headers)
-        status = answer.status if answer else 500
-        ending = self.ending(status) if answer or self.has_raised or self.not_now else "lapses"
-        if ending not in RECORDED:
-            self.endpoint.report("died")
-            await self.give_up_key(ending, self.cause(status if answer or self.has_raised else None))
-        elif self.is_partial:
-            await self.record(ending, encode_outcome(status, "size-exceeded", None), (), "size-exceeded")
-        else:
-            await self.record(ending, self.encode(answer) if answer else self.encode_failure(), (), None)
-
     def stop_extending(self) -> None:
         self._keep_alive.stop()
         self._shared.running.discard(self._keep_alive)
 
-    async def leave_unrecorded(self, status: int, headers: Headers) -> Headers:
-        """Releases the key or lets it lapse before the caller is answered, so that a retry finds it that way."""
-        until = self._shared.runtime.now() + self._shared.record_limit
-        ending = self.ending(status)
-        is_released = await self.give_up_key(ending, self.cause(status))
-        if status in REDIRECTS and ending == "released":
-            await redirects.remember(self._admitted, self._reservation, status, headers, until)
-        return self.mark_unrecorded(status, headers, is_released=is_released)
+    async def answer_not_now(self, error: NotNow) -> Envelope:
+        """Releases the key, and returns the response that invites the retry."""
+        result = await self.end(Response(503, [("retry-after", str(max(math.ceil(error.retry_after), 0)))]))
+        return result if isinstance(result, Envelope) else with_length(Envelope(503, b"", result))
 
-    def cause(self, status: int | None, *, is_outlasted: bool = False) -> str | None:
-        """Why the attempt has no outcome; `None` if the application leaves its completion to others, or to a retry.
+    async def end(self, response: Response, *, is_running: bool = False) -> Headers | Envelope:
+        """Returns the headers for the caller, or the response of an execution that was recorded first.
 
-        `status` is `None` if the application was cancelled. `is_outlasted`: it has worked on after its response.
+        If the application `is_running`, call `end_work` when it has stopped.
         """
-        if status is None and self.work_time_left() == 0:
-            return "timeout"
-        if status is None or self._has_broken_off or self._upload.is_broken:
-            return "disconnect"
-        if self.is_exception(status):
-            return f"exception {self._exception_type}"
-        if is_outlasted and status in _TIMEOUTS:
-            return "timeout"
-        return None if status < 400 and self.execution.disposition else f"status {status}"
+        ending = self._ending(response)
+        ending.may_continue |= is_running
+        if not is_running:
+            self.finish()
+        ended = await self._report(ending)
+        if is_running and (isinstance(ended, StoreError) or ended.outcome in ("held", "lapses")):
+            self._outlasted, self._keep_alive = (response, ended), self._start_extending()
+        else:
+            self.finish()
+        return self._conclude(response, ending, ended, has_died=self._is_exception(response.status))
 
-    async def give_up_key(self, ending: Ending, cause: str | None) -> bool:
-        """Ends the execution without a record. Returns whether a retry is known to run at once."""
-        self._grant.is_finished = True
-        self.stop_extending()
-        is_released = await self._release_or_lapse(ending, cause)
-        await self._keep_delivery()
-        return is_released
+    async def end_work(self) -> None:
+        """The application has stopped after its response, so its lease no longer has to keep retries away."""
+        if self._outlasted is None:
+            return
+        (response, ended), self._outlasted = self._outlasted, None
+        self.finish()
+        limit = self._shared.record_limit
+        if isinstance(ended, Ended) and ended.outcome == "lapses":
+            ending = self._ending(response)
+            # What the handler has declared final is its own response, and not the one of the timeout.
+            if ending.disposition == "stored":
+                ending.disposition = "lapses"
+            await completion.end(self._grant, self._keep_alive, ending, limit)
+        else:
+            await self._keep_alive.stop_after(self.execution.grace, limit)
+        self._shared.running.discard(self._keep_alive)
 
-    def mark_unrecorded(self, status: int, headers: Headers, *, is_released: bool) -> Headers:
-        """Reports the verdict of a response that is not stored, and returns its headers for the caller."""
-        result = "released" if is_released else "unknown"
-        self.endpoint.report("died" if self.is_exception(status) else result)
-        return self.marks.apply(headers, result)
+    async def die(self) -> None:
+        """The application has ended without a response. Its framework or server answers."""
+        self.finish()
+        answer = self._answer or self._failure()
+        response = Response(answer.status, answer.headers, answer.body)
+        self._has_broken_off |= not (self._answer or self.has_raised or self.not_now)
+        ending = self._ending(response)
+        if self._has_broken_off and self.work_time_left() == 0:
+            ending.interruption = "timeout"
+        ended = await self._report(ending)
+        is_answered = self._answer is not None and isinstance(ended, Ended) and ended.outcome == "stored"
+        self._conclude(response, ending, ended, has_died=not is_answered)
 
-    def mark_passing(self, ending: Ending, headers: Headers, unavailable: Unavailable) -> Headers:
-        """Returns the headers of a response that begins before it is recorded."""
-        marked = self.marks.apply(headers, "released" if ending == "refused" else "executed", None, unavailable)
-        return as_unknown(marked) if ending == "stored_failure" else marked
+    def _start_extending(self) -> KeepAlive:
+        keep_alive = KeepAlive(self._grant, self.work_time_left())
+        self._shared.running.add(keep_alive)
+        return keep_alive
 
-    async def record(
-        self, ending: Ending, stored: Envelope, headers: Headers, unavailable: Unavailable | None
-    ) -> Headers | Envelope:
-        """Returns the headers for the caller, or the response of an execution that was recorded first."""
+    def _is_exception(self, status: int) -> bool:
+        """Whether a response was made from an exception."""
+        return self.has_raised and status >= 500 and not self.not_now
+
+    def _failure(self) -> Envelope:
+        return problems.handler_failed().response(self.endpoint.rules, pages=self._shared.pages)
+
+    def _ending(self, response: Response) -> Ending:
+        execution, effects = self.execution, self._effects
+        if self._has_broken_off:
+            ending = Ending(interruption="disconnect", may_continue=True)
+        else:
+            ending = self._describe(response)
+            ending.interruption = "upload" if self._upload.is_broken else None
+            if self._is_exception(response.status):
+                # An exception stops no other task or thread.
+                ending.exception, ending.may_continue = self._exception_type, True
+        ending.kind, ending.grace = self._reservation.kind, execution.grace
+        ending.disposition = "released" if self.not_now and response.status >= 400 else execution.disposition
+        ending.received_statuses = tuple(effects.received)
+        ending.recoverable = effects.has_receipt or bool(effects.saga and ending.exception)
+        return ending
+
+    def _describe(self, response: Response) -> Ending:
+        """Returns the facts about a response, without its credentials."""
+        sent = Envelope(response.status, response.body, response.headers)
+        if self._has_error_page and response.status >= 500 and not (response.unavailable or self.not_now):
+            sent = self._failure()
+        if self.is_partial and not response.unavailable:
+            # The store has compared only the beginning of the request, so it must not replay the response.
+            response = replace(response, unavailable="size-exceeded", sha256=hashlib.sha256(sent.body).hexdigest())
+        added = [] if response.unavailable else list(cookies.stored(self._admitted, sent.headers))
         if self._upload.sha256:
-            stored = with_headers(stored, [(REQUEST_SHA256, self._upload.sha256)])
-        if ending == "refused":
-            is_released = await self._refuse(stored)
-            await self._keep_delivery()
-            return self.mark_unrecorded(stored.status, headers, is_released=is_released)
-        if ending == "stored_failure":
-            stored = with_headers(stored, [UNKNOWN_MARK])
-        retention = self.endpoint.rules.given.retention
-        completion = Completion(self._shared.store, self._grant, self._keep_alive, stored, retention, unavailable)
-        until = self._shared.runtime.now() + self._shared.record_limit
+            added.append((REQUEST_SHA256, self._upload.sha256))
+        ending = ending_of(sent, self.endpoint.rules)
+        ending.response = ending.response and with_headers(ending.response, added)
+        ending.unavailable, ending.body_sha256 = response.unavailable, response.sha256
+        if not is_plain_success(sent):
+            sender, request = self._reservation.sender, self._reservation.request
+            ending.sender = sender and sender.members
+            ending.path = request.path.partition("?")[0] if isinstance(request, Request) else None
+        return ending
+
+    async def _report(self, ending: Ending) -> Ended | StoreError:
         try:
-            result = await self._complete_in_time(completion)
-            if isinstance(result, Replay) and cookies.are_in(result.envelope):
-                result = await self._reveal_cookies(until)
+            ended = await completion.end(self._grant, self._keep_alive, ending, self._shared.record_limit)
         finally:
-            self._grant.is_finished = True
             self._shared.running.discard(self._keep_alive)
-        if isinstance(result, Replay) and isinstance(response := replay(result, self.marks, self._admitted), Envelope):
-            self.endpoint.report("replayed", replay=result)
-            return response
-        if isinstance(result, Recorded):
-            self.endpoint.report("died" if self.is_exception(stored.status) else "executed")
-            marked = self.marks.apply(headers, "executed", result.expires_at_unix_ms, result.unavailable)
-        else:
-            self.endpoint.report("unrecorded", result if isinstance(result, StoreError) else None)
-            marked = self.marks.apply(headers, "unrecorded", None, unavailable)
-        return as_unknown(marked) if ending == "stored_failure" else marked
-
-    def _judge(self, status: int, *, has_retry_after: bool, may_have_run: bool, is_grpc: bool = False) -> None:
-        rules, has_credentials = self.endpoint.rules, self._admitted.has_credentials
-        ending = rules.ending(status, has_retry_after=has_retry_after, has_credentials=has_credentials, is_grpc=is_grpc)
-        # A provider's 401 or 429 says nothing about what the handler has done before it called the provider.
-        says_not_executed = status == 429 or (ending in ("released", "refused") and status not in REDIRECTS)
-        self._judged = rules.after_failure(is_grpc=is_grpc) if may_have_run and says_not_executed else ending
-
-    async def _release_or_lapse(self, ending: Ending, cause: str | None) -> bool:
-        grant, limit = self._grant, self._shared.record_limit
-        if ending == "released" or (ending == "failed" and grant.stays_flagged):
-            return await grant.try_release(limit)
-        if ending == "failed":
-            # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
-            return await self._keep_alive.lapse_now(limit, cause) and not grant.granted.holds
-        # An exception stops no other task or thread, so the lease runs out.
-        await self._keep_alive.stop_after(self.execution.grace, limit, cause)
-        return False
-
-    async def _keep_delivery(self) -> None:
-        if self._delivery:
+        if self._delivery and isinstance(ended, StoreError):
+            # The sender has waited for the store once already.
+            self._shared.runtime.spawn(self._delivery.keep)
+        elif self._delivery and isinstance(ended, Ended) and ended.outcome not in ("stored", "late"):
             await self._delivery.keep()
+        return ended
 
-    async def _refuse(self, stored: Envelope) -> bool:
-        """Releases the key, and leaves the response with the store for this caller. Returns whether that is known."""
-        runtime = self._shared.runtime
-        until = runtime.now() + self._shared.record_limit
-        self.stop_extending()
-        for refusal in (stored, as_outcome(stored)):
-            try:
-                return await self._grant.release(until - runtime.now(), (refusal, self._admitted.caller))
-            except StoreError as error:
-                if error.code not in ENVELOPE_REFUSALS:
-                    break
-        return False
+    def _conclude(
+        self, response: Response, ending: Ending, ended: Ended | StoreError, *, has_died: bool
+    ) -> Headers | Envelope:
+        """Reports the verdict, and returns what `end` does."""
+        if isinstance(ended, Ended) and ended.first:
+            first = replay(ended.first, self.marks, self._admitted)
+            if isinstance(first, Envelope):
+                self.endpoint.report("replayed", replay=ended.first)
+                return first
+        if isinstance(ended, StoreError) or ended.outcome == "late":
+            self.endpoint.report("unrecorded", ended if isinstance(ended, StoreError) else None)
+            return self.marks.apply(response.headers, "unrecorded", None, ending.unavailable)
+        self.endpoint.report("died" if has_died else ended.status)
+        if ended.outcome == "stored":
+            self.is_stored = not ended.outcome_unknown
+            if not ended.unavailable:
+                self._warn_of_unstored(response.headers)
+            elif not ending.unavailable:
+                warn_of_size()
+        marked = self.marks.apply(response.headers, ended.status, ended.expires_at_unix_ms, ended.unavailable)
+        return as_unknown(marked) if ended.outcome_unknown else marked
 
-    async def _reveal_cookies(self, until: float) -> Replay | StoreError | None:
-        """Repeats the Reserve for the response that was recorded first, because a lookup hides its cookies."""
-        store = self._shared.store
-        if (left := until - store.runtime.now()) <= 0:
-            return None
-        try:
-            outcome = (await store.reserve_in_place(replace(self._reservation, wait=0.0), left)).outcome
-        except StoreError as error:
-            return error
-        if isinstance(outcome, GrantState):
-            await outcome.try_release(left)
-        return outcome if isinstance(outcome, Replay) else None
-
-    async def _complete_in_time(self, completion: Completion) -> Recorded | Replay | StoreError:
-        """The first call is made in place, which saves a thread. Retries outlive the caller's time limit."""
-        runtime = self._shared.runtime
-        deadline = runtime.now() + self._shared.record_limit
-        try:
-            return await completion.try_once(self._shared.record_limit)
-        except StoreError as error:
-            results: list[Recorded | Replay | StoreError] = [error]
-            may_succeed = completion.may_succeed(error)
-        done = runtime.signal()
-
-        async def retry() -> None:
-            await completion.pause()
-            try:
-                results.append(await completion.run())
-            except StoreError as error:
-                log.error("the outcome of an execution was not recorded: %s", error)
-                results.append(error)
-            done.set()
-
-        if may_succeed and runtime.spawn(retry):
-            await done.wait(max(deadline - runtime.now(), 0.0))
-        else:
-            self._keep_alive.stop()
-        return results[-1]
+    def _warn_of_unstored(self, headers: Headers) -> None:
+        """Warns if a replay lacks its session, or the protection of its page."""
+        rules = self.endpoint.rules
+        is_page = (header(headers, "content-type") or "").startswith("text/html")
+        for name in ("set-cookie", *(_PAGE_HEADERS if is_page else ())):
+            if header(headers, name) and not (rules.names_header(name) or rules.stores_header(name)):
+                self._shared.warn_once(f"{_UNSTORED}: endpoint=%r header={name}", self.endpoint.name)

@@ -1,95 +1,120 @@
-"""Who has sent a request: its credentials and its host name. Only their digest leaves the service."""
+"""What a request shows of its sender. Only names and digests leave the service, and the store decides who it is."""
 
 import functools
 import hashlib
 import re
-from typing import Literal
+from collections.abc import Collection, Iterable
+from typing import Any
 
 from ..model import Headers
 
-type Kind = Literal["secret", "identity", "neutral"]
+COOKIE = "cookie:"
+MAX_FIELDS = 256
 
-_NEVER = tuple("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc vercel-".split())
-_SECRET = frozenset(
-    """assertion cookie credential credentials hmac jwt login oidc pass passcode password payment pin secret session
-    sessionid sig signature""".split()
+# The store ignores these too, so leaving them out only saves time.
+_OMITTED = frozenset(
+    """accept accept-charset accept-encoding accept-language cache-control connection content-encoding content-length
+    content-type date expect forwarded host keep-alive origin pragma priority referer te traceparent tracestate
+    transfer-encoding user-agent via x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip
+    x-request-id""".split()
 )
-_IDENTITY = frozenset(
-    """account cert clientcert consumer customer email groups identity mtls org organization principal subject
-    tenant uid user userid username""".split()
+_OMITTED_BEGINNINGS = tuple("holdfast- idempotency- postman- repeatability- sec-ch- sec-fetch- sec-gpc".split())
+_SECRET_WORDS = frozenset(
+    """assertion bearer bypass cookie credential credentials hmac jwt login macaroon oidc otp pass passcode passphrase
+    passwd password payment pin pwd sc secret session sessionid sig signature totp""".split()
 )
-_NEUTRAL = frozenset(
-    """accept akamai amz amzn appengine arr attempt attempts azure b3 baggage cache cdn cf cloudfront connection content
-    correlation correlationid country datadog date deadline digest dnt dpop dynatrace early edge encoding envoy expect
-    fastly fly forwarded geo grpc heroku host http2 if instana invocation ip keep kong language locale max newrelic
-    nonce origin original path port pragma prefer priority proto protocol proxy purpose queue range referer region
-    request requested requestid retries retry rndr save scheme sentry span stainless sw8 te telemetry time timeout
-    timestamp trace traceid traceparent tracestate trailer transfer upgrade uri url varnish version via""".split()
-)
-# Scripts and load balancers change the cookies that begin so between a request and its retry.
-_ANALYTICS = tuple(
-    """AWSALB OptanonConsent= __cf_bm= __hssc= __hssrc= __hstc= __stripe_ __utm _cfuvid= _clck= _clsk= _dd_s= _fbc=
-    _fbp= _ga= _ga_ _gac_ _gat= _gat_ _gcl_ _gid= _hjSession _pk_id. _pk_ref. _pk_ses. _ttp= _uetsid= _uetvid=
-    ajs_ hubspotutk= ph_phc_""".split()
-)
-_IP_ADDRESS = re.compile(r"[0-9.]*")
+_INVISIBLE = re.compile(r"[^!-~]")
+_MAX_COOKIES, _MAX_NAME_BYTES, _MAX_HOST_BYTES = 128, 128, 255
+_DIGEST_BYTES, _JOINT_DIGEST_BYTES = 8, 12
 # Callers choose the names of headers, so the number and the length of those that are remembered need a limit.
 _MAX_REMEMBERED_NAMES, _MAX_REMEMBERED_LENGTH = 512, 64
-_CREDENTIALS_BYTES, _HOST_BYTES = 12, 4
 
 
-def kind(name: str) -> Kind:
-    """Classifies a header by its name in lower case. An unknown one is an identity: services invent their own."""
-    return _remembered_kind(name) if len(name) <= _MAX_REMEMBERED_LENGTH else _classify(name)
+class Sender:
+    """The sender of one Reserve. With the key in each digest, the store cannot link the requests of one caller.
+
+    `fields` are as `fields_of` returns them. `caller` is the id of the authenticated caller.
+    """
+
+    def __init__(self, key: str, host: str, fields: dict[str, list[str]], caller: str | None) -> None:
+        self._key = key
+        self._fields = fields
+        self.members: dict[str, Any] = {}
+        """The JSON for the store."""
+        if host:
+            self.members["host"] = host
+        if fields:
+            self.members["fields"] = [(name, self._digest(name, _joined(name, fields[name]))) for name in fields]
+        if caller:
+            self.members["caller"] = self._digest(":caller", caller.encode(errors="surrogatepass").decode("latin-1"))
+
+    def add_joint_digest(self, names: Collection[str]) -> None:
+        """Answers the store's question about a key that has one digest of all credentials."""
+        lines: dict[str, list[str]] = {}
+        for name, values in self._fields.items():
+            if name in names:
+                lines.setdefault("cookie" if name.startswith(COOKIE) else name, []).extend(values)
+        listed = (f"{name}:{_joined(COOKIE if name == 'cookie' else name, lines[name])}" for name in sorted(lines))
+        digest = _sha256("\0".join(["holdfast caller v1", self._key, *listed]))
+        self.members = {**self.members, "joint_digest": digest[:_JOINT_DIGEST_BYTES].hex()}
+
+    def _digest(self, name: str, value: str) -> str:
+        return _sha256(f"holdfast caller v2\0{self._key}\0{name}\0{value}")[:_DIGEST_BYTES].hex()
 
 
-def credentials(headers: Headers) -> Headers:
-    """Returns the headers that may identify a caller, sorted, with one line for each name."""
-    found: dict[str, list[str]] = {}
+def fields_of(headers: Headers) -> dict[str, list[str]]:
+    """Returns the values of the headers and cookies that may identify a caller, by the names that the store gets."""
+    fields: dict[str, list[str]] = {}
+    cookies: list[str] = []
     for name, value in headers:
         if name == "cookie":
-            cookies = (cookie.strip(" \t") for cookie in value.split(";"))
-            found.setdefault(name, []).extend(each for each in cookies if each and not each.startswith(_ANALYTICS))
-        elif value and kind(name) != "neutral":
-            found.setdefault(name.replace("_", "-"), []).append(value)
-    return [
-        (name, "; ".join(sorted(values)) if name == "cookie" else ", ".join(values))
-        for name, values in sorted(found.items())
-        if values
-    ]
+            cookies += filter(None, (cookie.strip(" \t") for cookie in value.split(";")))
+        elif value and (field := _classify(name)[0]):
+            fields.setdefault(field, []).append(value)
+    for cookie in cookies:
+        name, has_name, _ = cookie.partition("=")
+        field = _visible(COOKIE + name) if has_name and len(cookies) <= _MAX_COOKIES else COOKIE
+        fields.setdefault(field, []).append(cookie)
+    return fields
 
 
-def host_name(headers: Headers) -> str:
-    """Returns the name that the caller has used. It is empty for an IP address or `localhost`, and has no port."""
+def host_of(headers: Headers) -> str:
+    """Returns the host that the caller has used, as it was sent."""
     first = dict(reversed(headers))
-    host = (first.get("x-forwarded-host", "").partition(",")[0].strip() or first.get("host", "")).lower()
-    name = "" if host.startswith("[") else host.partition(":")[0].removesuffix(".")
-    return "" if name == "localhost" or _IP_ADDRESS.fullmatch(name) else name
+    forwarded, own = (first.get(name, "").partition(",")[0].strip(" \t") for name in ("x-forwarded-host", "host"))
+    return (forwarded or own)[:_MAX_HOST_BYTES]
 
 
-def digest(key: str, host: str, lines: Headers) -> bytes:
-    """`lines` are the `credentials`. With the key in it, the store cannot link the requests of one caller."""
-    text = "\0".join(["holdfast caller v1", key, *(f"{name}:{value}" for name, value in lines)])
-    return _sha256(text)[:_CREDENTIALS_BYTES] + _host_digest(host)
+def is_secret(name: str) -> bool:
+    """Whether the value of a header must stay in the service; `name` is in lower case."""
+    return _classify(name)[1]
 
 
-def _classify(name: str) -> Kind:
+def has_secret_word(words: Iterable[str]) -> bool:
+    return any(word.startswith("auth") or word.endswith(("token", "key")) or word in _SECRET_WORDS for word in words)
+
+
+def _classify(name: str) -> tuple[str | None, bool]:
+    """Returns the field of a header, unless it is omitted, and whether it is secret."""
+    return _remembered(name) if len(name) <= _MAX_REMEMBERED_LENGTH else _classify_anew(name)
+
+
+def _classify_anew(name: str) -> tuple[str | None, bool]:
     name = name.replace("_", "-")
-    if name.endswith("user-agent") or name.removeprefix("x-").startswith(_NEVER):
-        return "neutral"
-    words = name.split("-")
-    if any(word.startswith("auth") or word.endswith(("token", "key")) or word in _SECRET for word in words):
-        return "secret"
-    return "neutral" if _IDENTITY.isdisjoint(words) and not _NEUTRAL.isdisjoint(words) else "identity"
+    if name in _OMITTED or name.removeprefix("x-").startswith(_OMITTED_BEGINNINGS):
+        return None, False
+    return _visible(name), has_secret_word(name.split("-"))
 
 
-_remembered_kind = functools.lru_cache(_MAX_REMEMBERED_NAMES)(_classify)
+_remembered = functools.lru_cache(_MAX_REMEMBERED_NAMES)(_classify_anew)
 
 
-# Most services have one host name.
-@functools.lru_cache(1)
-def _host_digest(host: str) -> bytes:
-    return _sha256(host)[:_HOST_BYTES]
+def _visible(name: str) -> str:
+    return _INVISIBLE.sub("?", name[:_MAX_NAME_BYTES])
+
+
+def _joined(name: str, values: list[str]) -> str:
+    return "; ".join(sorted(values)) if name.startswith(COOKIE) else ", ".join(values)
 
 
 def _sha256(text: str) -> bytes:

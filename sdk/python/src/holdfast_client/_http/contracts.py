@@ -2,7 +2,7 @@
 
 import threading
 from collections import OrderedDict
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from .._core.runtime import Signal, log
 from .._core.store import Store
@@ -59,17 +59,16 @@ class Contracts:
             await fetched.wait(entry.limit)
         return entry.known[0] if entry.known else None
 
-    async def of_path(
+    async def holding_policy(
         self, tenant: str, path_name: str, named: Contract | None, own_stage: str | None
-    ) -> Contract | None:
-        """Returns the contract of a request's path if its policy holds keys: the name's, with `hold`."""
+    ) -> str | None:
+        """Returns the name of the policy of a request's path, if that policy holds keys."""
         if named is None or not path_name.startswith(named.path_prefixes):
             return None
         found = await self.get(tenant, path_name, own_stage)
         if found is None or not found.policy or found.stage in ("off", "observe"):
             return None
-        is_written = found.on_lapse == "hold" and not found.hold_by_default
-        return replace(named, policy=found.policy, on_lapse="hold", hold_by_default=False) if is_written else None
+        return found.policy if found.on_lapse == "hold" and not found.hold_by_default else None
 
     def _wait_limit(self, own_stage: str | None) -> float:
         # Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless

@@ -20,11 +20,7 @@ def stored(admitted: Admitted, headers: Headers) -> Headers:
     """Returns the lines of an envelope for the cookies among the headers of a response."""
     lines = [(_COOKIE, value) for name, value in headers if name.lower() == "set-cookie"]
     is_stored = lines and admitted.endpoint.rules.names_header("set-cookie")
-    return [(_OWNER, _owner(admitted)), *lines] if is_stored else []
-
-
-def are_in(envelope: Envelope) -> bool:
-    return header(envelope.headers, _OWNER) is not None
+    return [(_OWNER, _owners(admitted)[0]), *lines] if is_stored else []
 
 
 def replayed(admitted: Admitted, envelope: Envelope) -> Headers:
@@ -32,15 +28,20 @@ def replayed(admitted: Admitted, envelope: Envelope) -> Headers:
     owner = header(envelope.headers, _OWNER)
     if owner is None:
         return []
-    if owner != _owner(admitted):
+    if owner not in _owners(admitted):
         admitted.endpoint.shared.warn_once(_WITHHELD, admitted.endpoint.name)
         return []
     return [("set-cookie", value) for name, value in envelope.headers if name == _COOKIE]
 
 
-def _owner(admitted: Admitted) -> str:
-    """Identifies the caller: by the scope in its key, or else by its credentials."""
+def _owners(admitted: Admitted) -> list[str]:
+    """Returns what identifies the caller, best first: the scope in its key, or else its id and its credentials."""
     key, sent = admitted.key.key, admitted.head.headers
-    names = () if key.startswith("hf1.@") else _CREDENTIALS
-    values = ("; ".join(value for other, value in sent if other == name) for name in names)
-    return hashlib.sha256("\n".join((key, *values)).encode("latin-1", "backslashreplace")).hexdigest()
+    is_scoped = key.startswith("hf1.@")
+    values = (
+        "; ".join(value for other, value in sent if other == name) for name in (() if is_scoped else _CREDENTIALS)
+    )
+    texts = ["\n".join((key, *values)).encode("latin-1", "backslashreplace")]
+    if admitted.caller and not is_scoped:
+        texts.insert(0, f"{key}\ncaller\n{admitted.caller}".encode(errors="surrogatepass"))
+    return [hashlib.sha256(text).hexdigest() for text in texts]

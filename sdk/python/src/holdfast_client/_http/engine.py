@@ -1,19 +1,21 @@
 """One middleware: it classifies requests, and has the state and the limits that they share."""
 
+import math
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
+from .._core.ending import WorkKind
 from .._core.grant import KeepAlive
 from .._core.runtime import PerProcess, log
-from .._core.store import Reservation, Store, WorkKind
+from .._core.store import Reservation, Store
 from ..errors import StoreError
 from ..execution import Execution, current_execution
 from ..keys import scoped_key
 from ..model import Digest, Envelope, Replay, Request
-from . import callers, problems
+from . import callers, identities, problems
 from .admission import (
     SAFE_METHODS,
     FoundKey,
@@ -42,7 +44,9 @@ from .webhooks import UnverifiedWebhook, Webhook
 KeySource = HeaderKey | FormKey | BodyKey | Webhook | UnverifiedWebhook
 
 _LAST_EXTENSION_LIMIT = 2.0
-_FAILURE_LOG_PERIOD = 60.0
+_LOG_PERIOD = 60.0
+# Paths may contain ids, so the endpoints whose advice was logged need a limit.
+_MAX_ADVISED_ENDPOINTS = 1024
 # The periods of traffic reports that the store accepts.
 _MIN_REPORT_PERIOD, _MAX_REPORT_PERIOD = 0.1, 60.0
 # They are counted even if they are not protected.
@@ -107,13 +111,24 @@ class Shared:
         self.reporter = store.reporters.get(period) if options.get("report_traffic", True) else None
         self._warnings: set[str] = set()
         self._silent_until: dict[str, float] = {}
+        self._advised_at: dict[str, float] = {}
 
     def log_failure(self, endpoint: str, verdict: str, error: StoreError) -> None:
         """Logs each verdict once in a while: in an outage every request fails."""
         now = self.runtime.now()
         if now >= self._silent_until.get(verdict, now):
-            self._silent_until[verdict] = now + _FAILURE_LOG_PERIOD
+            self._silent_until[verdict] = now + _LOG_PERIOD
             log.warning("a call to the store failed: endpoint=%r verdict=%s error=%s", endpoint, verdict, error)
+
+    def log_advice(self, endpoint: str, advice: str) -> None:
+        """Logs why a request was refused as another caller's, once in a while for each endpoint."""
+        now = self.runtime.now()
+        if not advice or now < self._advised_at.get(endpoint, -math.inf) + _LOG_PERIOD:
+            return
+        recent = {name: at for name, at in self._advised_at.items() if now < at + _LOG_PERIOD}
+        if len(recent) < _MAX_ADVISED_ENDPOINTS:
+            self._advised_at = recent | {endpoint: now}
+            log.warning("a request was refused as another caller's: endpoint=%r advice=%s", endpoint, advice)
 
     def warn_once(self, message: str, *fields: object) -> None:
         if message not in self._warnings:
@@ -215,7 +230,7 @@ class Arrival:
 class Admitted:
     """A request with a valid key and a tenant, to be protected or observed."""
 
-    def __init__(self, arrival: Arrival, tenant: str, key: KeyHeader, *, has_scope: bool) -> None:
+    def __init__(self, arrival: Arrival, tenant: str, key: KeyHeader, caller: str | None, *, has_scope: bool) -> None:
         endpoint, head, source = arrival.endpoint, arrival.head, arrival.source
         rules = endpoint.rules
         self.id_header = source.id_header(head.headers) if isinstance(source, UnverifiedWebhook) else None
@@ -224,22 +239,23 @@ class Admitted:
         self.tenant = tenant
         self.key = key
         self.head = head
-        # The signature of a webhook differs between the deliveries of one event.
-        credentials = () if rules.webhook else callers.credentials(head.headers)
-        self.has_credentials = bool(credentials)
-        self.caller = callers.digest(key.key, callers.host_name(head.headers), credentials)
+        self.caller = caller
+        """The id of the authenticated caller."""
         self._is_shared = rules.given.shared_keys or (has_scope and not rules.webhook)
 
     def reservation(self, key: str, body: bytes | bytearray, wait: float) -> Reservation | Refusal:
         """`body` has more than `max_request_bytes` if the request is longer than what is compared."""
         head, rules = self.head, self.endpoint.rules
         headers, most = described_headers(head.headers, rules.fingerprint_headers), rules.given.max_request_bytes
+        # The signature of a webhook differs between the deliveries of one event.
+        fields = {} if rules.webhook else callers.fields_of(head.headers)
         if rules.webhook:
             request = _ANY_DELIVERY
-        elif headers is None:
+        elif headers is None or len(fields) > callers.MAX_FIELDS:
             return problems.NOT_COMPARABLE
         else:
             request = Request(head.method, head.target, headers, bytes(body[:most]), len(body) > most)
+        sender = callers.Sender(key, callers.host_of(head.headers), fields, self.caller)
         return Reservation(
             self.tenant,
             key,
@@ -251,7 +267,7 @@ class Admitted:
             fails_closed=not rules.fails_open,
             repeatable=rules.given.repeatable,
             # The name of an unverified webhook is in its keys, and a forgery must not take an id for its own host name.
-            caller=None if rules.webhook == "unverified" else self.caller,
+            sender=None if rules.webhook == "unverified" else sender,
             shared=self._is_shared and rules.webhook != "unverified",
             correlation_id=correlation_id(head.headers),
             kind=_KINDS.get(rules.webhook),
@@ -259,7 +275,10 @@ class Admitted:
 
 
 class Engine[R]:
-    """`R` is the request of a framework, which only the functions of the application look at."""
+    """`R` is the request of a framework, which only the functions of the application and the adapter look at.
+
+    `identify` returns the id of the user whom the framework has authenticated. The option `caller` replaces it.
+    """
 
     def __init__(
         self,
@@ -267,6 +286,7 @@ class Engine[R]:
         tenant: str | Callable[[R], str | None],
         endpoint: str | Callable[[R], str | None] | None,
         options: Options,
+        identify: Callable[[R], str | None] | None = None,
     ) -> None:
         check_options(tenant, endpoint, options)
         period = options.get("report_period", _MAX_REPORT_PERIOD)
@@ -281,6 +301,7 @@ class Engine[R]:
             raise ValueError(_UNNAMED)
         methods = options.get("methods", ("POST", "PATCH"))
         self._methods = frozenset(method.upper() for method in ([methods] if isinstance(methods, str) else methods))
+        self._caller = options.get("caller") or identify
         self._tenant = tenant
         self._endpoint = endpoint
         self._rules = options.get("rules", Rules())
@@ -309,13 +330,12 @@ class Engine[R]:
         contract = (
             await shared.contracts.get(tenant, name, given.stage) if needs_contract and tenant is not None else None
         )
-        of_path = None
-        if tenant is not None and path_name != name:
-            of_path = await shared.path_contracts.of_path(tenant, path_name, contract, given.stage)
-        if of_path and _webhook_kind(source):
-            shared.warn_once(_HIDDEN_PATH, name, of_path.policy)
-            of_path = None
-        rules = EffectiveRules(given, of_path or contract, _webhook_kind(source))
+        kind = _webhook_kind(source)
+        if kind and tenant is not None and path_name != name:
+            policy = await shared.path_contracts.holding_policy(tenant, path_name, contract, given.stage)
+            if policy:
+                shared.warn_once(_HIDDEN_PATH, name, policy)
+        rules = EffectiveRules(given, contract, kind)
         endpoint = Endpoint(shared, name, rules)
         return Arrival(endpoint, tenant, head, source, is_protected and rules.stage != "off")
 
@@ -381,11 +401,14 @@ class Engine[R]:
         scope = self._scope(request) if self._scope else None
         if self._scope and not scope:
             return None
+        caller = None
         if arrival.endpoint.rules.webhook:
             # A sender delivers one event to several endpoints, and each has to run.
             scope = " ".join(filter(None, (arrival.endpoint.name, scope)))
+        elif self._caller:
+            caller = identities.of_option(self._caller(request))
         key = sent if scope is None else KeyHeader(scoped_key(scope, sent.key), sent.line)
-        return Admitted(arrival, tenant, key, has_scope=scope is not None)
+        return Admitted(arrival, tenant, key, caller, has_scope=scope is not None)
 
 
 def _header_of(source: KeySource | None, head: Head, rules: Rules) -> str | None:

@@ -5,10 +5,11 @@ import time
 from dataclasses import dataclass
 from typing import Literal
 
+from .._core.ending import Ending
+from .._core.wire import Unavailable
 from ..model import Envelope, Headers
-from .rules import HEADER_NAME, EffectiveRules, is_never_stored
+from .rules import HEADER_NAME, EffectiveRules, is_never_stored, is_withheld
 
-type Unavailable = Literal["size-exceeded", "streaming"]
 type Status = Literal["executed", "replayed", "released", "unknown", "unrecorded", "unprotected"]
 
 _UNAVAILABLE = "holdfast-replay-unavailable"
@@ -16,10 +17,15 @@ _SHA256 = "holdfast-body-sha256"
 _WITHHELD = "holdfast-withheld"
 REQUEST_SHA256 = "holdfast-request-sha256"
 # In the envelope of a failure after which the work may have happened.
-UNKNOWN_MARK = ("holdfast-outcome", "unknown")
+_UNKNOWN_MARK = ("holdfast-outcome", "unknown")
 _UNKNOWN_HEADERS = (("idempotency-outcome", "unknown"), ("stripe-should-retry", "false"))
 _LIMITER_HINT = "a 429 is final for its key unless it has Retry-After: let the rate limiter send that header"
 _HEADER_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
+_GRPC_WEB = re.compile(r"application/grpc-web(-text)?\s*(?:[+;]|$)", re.IGNORECASE)
+# A client of gRPC-Web cannot read a replay without them.
+_GRPC_HEADERS = ("grpc-status", "grpc-message", "grpc-status-details-bin", "grpc-encoding")
+MAX_LINES, MAX_LINES_BYTES, MAX_NAME_BYTES = 128, 32 * 1024, 256
+"""The limits of a node for the headers of a request or an envelope."""
 _MARKS = frozenset(
     """idempotency-status idempotency-expires idempotent-replayed idempotency-replay-unavailable holdfast-epoch
     idempotency-outcome idempotency-hint repeatability-result""".split()
@@ -49,23 +55,36 @@ def content_length(headers: Headers) -> int | None:
     return int(text) if text.isascii() and text.isdigit() and len(text) < 20 else None
 
 
-def encode_response(response: Envelope, rules: EffectiveRules) -> Envelope:
-    lines = ((name.lower(), value) for name, value in response.headers)
-    return Envelope(response.status, response.body, tuple(line for line in lines if rules.stores_header(line[0])))
+def is_grpc_web(headers: Headers) -> bool:
+    return _GRPC_WEB.match(header(headers, "content-type") or "") is not None
+
+
+def is_plain_success(response: Envelope) -> bool:
+    """Whether the store needs nothing beside the envelope. Even a failure of gRPC-Web has the HTTP status 200."""
+    return 200 <= response.status <= 299 and not is_grpc_web(response.headers)
+
+
+def ending_of(response: Envelope, rules: EffectiveRules) -> Ending:
+    """Returns the facts about a response, with what the program has stated in its rules."""
+    stored: list[tuple[str, str]] = []
+    others: list[tuple[str, str]] = []
+    needed = _GRPC_HEADERS if is_grpc_web(response.headers) else ()
+    for name, value in response.headers:
+        name = name.lower()
+        (stored if name in needed or rules.stores_header(name) else others).append((name, value))
+    given = rules.given
+    return Ending(
+        response=Envelope(response.status, response.body, stored),
+        other_headers=() if is_plain_success(response) else _readable(others),
+        on_failure=given.on_failure,
+        statuses=given.statuses,
+        profile=None if given.profile == "default" else given.profile,
+        retention=given.retention,
+    )
 
 
 def encode_outcome(status: int, reason: Unavailable, sha256: str | None) -> Envelope:
     return Envelope(status, b"", ((_UNAVAILABLE, reason), *([(_SHA256, sha256)] if sha256 else [])))
-
-
-def as_outcome(envelope: Envelope) -> Envelope:
-    """Returns what is stored in place of an envelope that a node refuses."""
-    outcome = encode_outcome(envelope.status, "size-exceeded", None)
-    return with_headers(outcome, [UNKNOWN_MARK]) if is_unknown(envelope) else outcome
-
-
-def is_unknown(envelope: Envelope) -> bool:
-    return UNKNOWN_MARK in envelope.headers
 
 
 def with_headers(envelope: Envelope, added: Headers) -> Envelope:
@@ -79,7 +98,7 @@ def as_unknown(headers: Headers) -> Headers:
 
 def with_advice(headers: Headers, stored: Envelope) -> Headers:
     """Returns the headers of a replay, with what its caller has to know about a failure or a 429."""
-    if is_unknown(stored):
+    if _UNKNOWN_MARK in stored.headers:
         return as_unknown(headers)
     return [*headers, ("idempotency-hint", _LIMITER_HINT)] if stored.status == 429 else headers
 
@@ -93,7 +112,7 @@ def decode_envelope(envelope: Envelope) -> Envelope | Outcome | None:
             lines = tuple(
                 (name.lower(), value) for name, value in envelope.headers if not is_never_stored(name.lower())
             )
-            is_valid = all(HEADER_NAME.fullmatch(name) and _HEADER_VALUE.fullmatch(value) for name, value in lines)
+            is_valid = all(_is_valid(name, value) for name, value in lines)
             return Envelope(envelope.status, envelope.body, lines) if is_valid else None
         case "size-exceeded" | "streaming" as reason:
             is_sealed = header(envelope.headers, _WITHHELD) == "sealed"
@@ -137,6 +156,21 @@ class Marks:
             }
         own = [line for line in headers if line[0].lower() not in _MARKS and line[0].lower() not in marks]
         return own + [(name, value) for name, value in marks.items() if value is not None]
+
+
+def _is_valid(name: str, value: str) -> bool:
+    return bool(HEADER_NAME.fullmatch(name) and _HEADER_VALUE.fullmatch(value))
+
+
+def _readable(lines: Headers) -> Headers:
+    """Returns the lines that the store may read, as far as they fit into an envelope."""
+    found, room = list[tuple[str, str]](), MAX_LINES_BYTES
+    for name, value in lines:
+        size = len(name) + len(value)
+        if size <= room and len(name) <= MAX_NAME_BYTES and _is_valid(name, value) and not is_withheld(name):
+            found.append((name, value))
+            room -= size
+    return found[:MAX_LINES]
 
 
 def _rfc3339(unix_ms: int) -> str:

@@ -41,6 +41,8 @@ class Options(TypedDict, total=False):
     """Overrides of the store's policies, or a function of tenant and endpoint that returns them."""
     scope: Callable[[Any], str | None] | None
     """A function of the request that names the authenticated caller, who then has keys of its own."""
+    caller: Callable[[Any], str | None] | None
+    """Like `scope`, but it changes no key: others are refused. Default: the user of the framework."""
     key: HeaderKey | FormKey | BodyKey | Callable[[Any], HeaderKey | FormKey | BodyKey | None] | None
     """Where the key is, or a function of the request that returns that. Default: the header of the profile."""
     webhook: Webhook | UnverifiedWebhook | Callable[[Any], Webhook | UnverifiedWebhook | None] | None
@@ -89,7 +91,7 @@ def _expected(name: str, value: object) -> str | None:
         return None if is_name or callable(value) or (name, value) == ("endpoint", None) else "a name or a function"
     if name == "rules":
         return None if isinstance(value, Rules) or callable(value) else "Rules(...), or a function that returns them"
-    if name == "on_verdict":
+    if name in ("on_verdict", "caller"):
         return None if value is None or callable(value) else "a function"
     if name in ("pages", "challenge"):
         return None if isinstance(value, str) and value.isascii() and value.isprintable() else "printable ASCII"

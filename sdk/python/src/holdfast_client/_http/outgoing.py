@@ -53,7 +53,7 @@ class Outgoing:
     ) -> Operation:
         """Adds the headers of an operation that are missing. `describe` is `None` if the body is a stream.
 
-        Raises `RuntimeError` if the request would get the key of another call.
+        Raises `RuntimeError` if the request would get the key of another call, or a new key although it may be a retry.
         """
         own_key, name = headers.get("idempotency-key"), f"{method.upper()} {origin}{path}"
         needs_key = own_key is None and method.upper() in self._methods
@@ -83,6 +83,7 @@ class Outgoing:
         elif needs_key:
             warn_if_lost("an outgoing call gets a random key")
             added["idempotency-key"] = operation.begin_alone(describe)
+        UNANSWERED.get().note_request()
         for header, value in added.items():
             headers.setdefault(header, value)
         if needs_key or own_key is not None:
@@ -125,6 +126,7 @@ class Operation:
         self._indefinite: Exception | None = None
         self._status: int | None = None
         self._is_final = False
+        self._refuses_caller = False
         self._key = ""
         self._calls: dict[str, bool] | None = None
         """If the key is that of a step: the calls of its execution or block."""
@@ -170,7 +172,7 @@ class Operation:
             effects_of(self._execution).received.add(status)
         if self._calls is not None:
             self._calls[self._key] = status < 300 or status in (301, 302, 303)
-        is_in_doubt = status in _REFUSES_CALLER and (self._open or self._resends)
+        is_in_doubt = self._refuses_caller and (self._open or self._resends)
         if is_in_doubt or not self._is_final:
             self._keep_key()
 
@@ -202,6 +204,8 @@ class Operation:
         is_refusal = status in _CONFLICTS and advice == "false"
         is_open = not is_stored and (is_temporary or is_refusal or status >= 500 or status in (307, 308))
         self._status, self._is_final = status, not (is_open or is_unknown)
+        # A stored 403 is the answer to the key itself.
+        self._refuses_caller = status in _REFUSES_CALLER and not (status == 403 and is_stored)
         is_pointless = is_stored or advice == "false" or headers.get("idempotency-outcome") == "unknown"
         if status < 400 or is_pointless or not (advice == "true" or is_temporary):
             return None
@@ -212,7 +216,7 @@ class Operation:
         if self._open is None and self._describe:
             self._open = OpenKey(self._key, self._describe().digest(), self._outgoing.now())
         if self._open:
-            UNANSWERED.get().add(self._open)
+            UNANSWERED.get().add(self._open, self._outgoing.now())
 
     def _pause(self, delay: float) -> float | None:
         retry = self._outgoing.retry

@@ -8,11 +8,11 @@ from .._core.store import Reservation, Reserved
 from .._core.trail import Trail
 from ..errors import GrantExpiredError, StoreError
 from ..model import Envelope, InProgress, Limited, Mismatch, OtherCaller, OutcomeUnknown, Replay
-from . import grpc_web, problems, redirects
+from . import problems
 from .attempt import Attempt, replay
 from .delivery import KEPT, Delivery
 from .engine import Admitted
-from .envelopes import REQUEST_SHA256, Marks, header, with_advice
+from .envelopes import REQUEST_SHA256, Marks, header, is_grpc_web, with_advice
 from .memory import Share
 from .problems import Refusal
 from .request_body import RequestBody
@@ -50,8 +50,6 @@ class ProtectedRequest(RequestBody):
         try:
             reserved = await shared.store.reserve_in_place(reservation, is_new_request=True, trail=trail)
         except StoreError as error:
-            if error.code == problems.NOT_COMPARABLE.code:
-                return await self._redirect_or_refuse(reservation, problems.NOT_COMPARABLE, None, error)
             reserved = await self._pass_gate(trail, error)
             if not isinstance(reserved, Reserved):
                 return self._without_store(error, is_caller_gone, may_run=reserved)
@@ -62,9 +60,10 @@ class ProtectedRequest(RequestBody):
             if read_rest and (refusal := await self._compare_rest(outcome, read_rest)):
                 return endpoint.refuse(refusal, reserved.epoch)
             return self._replay(outcome, reserved.epoch)
-        if isinstance(outcome, Mismatch):
-            refusal = problems.OTHER_CALLER if isinstance(outcome, OtherCaller) else self._key_reused()
-            return await self._redirect_or_refuse(reservation, refusal, reserved.epoch, None)
+        if isinstance(outcome, OtherCaller):
+            shared.log_advice(endpoint.name, outcome.advice)
+        elif isinstance(outcome, Mismatch):
+            return endpoint.refuse(self._key_reused(), reserved.epoch)
         response = endpoint.refuse(problems.of_outcome(outcome), reserved.epoch)
         delivery = self._delivery(reservation) if isinstance(outcome, InProgress | OutcomeUnknown | Limited) else None
         return KEPT if delivery and await delivery.keep() else response
@@ -84,7 +83,7 @@ class ProtectedRequest(RequestBody):
         return Delivery(self._admitted, reservation, self.body) if is_whole_webhook else None
 
     def _key_reused(self) -> Refusal:
-        is_message = grpc_web.has_type(self._admitted.head.headers)
+        is_message = is_grpc_web(self._admitted.head.headers)
         return problems.MESSAGE_REUSED if is_message else problems.of_outcome(Mismatch())
 
     async def _compare_rest(self, stored: Replay, read_rest: Callable[[float], Awaitable[object]]) -> Refusal | None:
@@ -111,19 +110,6 @@ class ProtectedRequest(RequestBody):
             return Envelope(refusal.status, refusal.body, with_advice(refusal.headers, stored.envelope))
         self._endpoint.report("replayed", replay=stored)
         return response
-
-    async def _redirect_or_refuse(
-        self, reservation: Reservation, refusal: Refusal, epoch: str | None, error: StoreError | None
-    ) -> Envelope:
-        """The key belongs to another request, which may be the one that followed a redirect of this one."""
-        try:
-            redirect = await redirects.recall(self._shared.store, self._admitted, reservation)
-        except StoreError as failure:
-            # The key is in use, so the request is not executed even where the rules fail open.
-            return self._endpoint.refuse(problems.of_error(failure), error=failure)
-        if redirect and isinstance(redirect.outcome, Replay):
-            return self._replay(redirect.outcome, redirect.epoch)
-        return self._endpoint.refuse(refusal, epoch, error)
 
     def _without_store(
         self, error: StoreError, is_caller_gone: Callable[[], bool], *, may_run: bool

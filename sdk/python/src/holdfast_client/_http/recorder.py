@@ -1,6 +1,6 @@
 """Holds a response back until its outcome is recorded, unless it is a stream or too long.
 
-Nothing is recorded before the body has ended: an application may do its work while it writes that.
+No success is recorded before its body has ended: an application may do its work while it writes that.
 """
 
 import hashlib
@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from .._core.runtime import Cancel
+from .._core.wire import Unavailable
 from ..model import Envelope, Headers
-from .attempt import Attempt
-from .envelopes import Unavailable, content_length, encode_outcome, header
+from .attempt import Attempt, Response
+from .envelopes import content_length, header
 from .memory import Share
-from .rules import RECORDED, Ending
 
 # Seconds in which an application returns after its response, unless it has work left.
 RETURN_TIMEOUT = 0.1
@@ -34,31 +34,30 @@ class Recorder:
     Exactly one call returns an `Opening`, which the adapter sends. It passes later chunks on after `write`, unless the
     opening was a replay.
 
-    A response is not the end of the work: timeout middleware answers while the handler runs. So the failure of an
-    application that `is_running` is held back (`failing`) until `end`. If `interrupt` comes first, the failure is sent
-    and the key is kept (`outlasted`) until `close`.
+    A response is not the end of the work: timeout middleware answers while the handler runs. So the error of an
+    application that `is_running` is held back (`waiting`) until `end`. If `interrupt` comes first, the error is sent,
+    and the store is told that the work may continue.
 
-    A body that cannot be stored is `passing`: the caller gets it at once, and its outcome is recorded at its end.
+    A success that cannot be stored is `passing`: the caller gets it at once, and its outcome is recorded at its end.
     """
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self._shared = attempt.endpoint.shared
-        self._state: Literal["new", "buffering", "passing", "failing", "outlasted", "done"] = "new"
+        self._state: Literal["new", "buffering", "passing", "waiting", "done"] = "new"
         self._status = 0
-        self._ending: Ending = "lapses"
         self._unavailable: Unavailable = "streaming"
         self._headers: Headers = ()
         self._body = bytearray()
         self._share = Share()
         self._hash = hashlib.sha256()
         self._cancel_limit: Cancel | None = None
-        self._is_stored = False
         self._has_raised = False
-        self._has_whole_body = False
-        self._is_running = False
-        self._awaits_status = False
-        """The response is one of gRPC-Web, and has its status at the end of its body."""
+        self._has_responded = False
+        """The application has begun a response that was not made from an exception."""
+        self._fits = True
+        self.awaits_return = False
+        """The response is an error, and may not be that of the handler."""
         self.idle_timeout: float | None = None
         """After this silence the adapter calls `interrupt`; `None` if the body has a known length."""
         self.awaits_commit = False
@@ -66,7 +65,7 @@ class Recorder:
 
     @property
     def is_buffering(self) -> bool:
-        """A response that is to be stored has begun, and nothing of it has been recorded or sent."""
+        """A response has begun, and nothing of it has been recorded or sent."""
         return self._state == "buffering"
 
     async def start(self, status: int, headers: Headers, *, is_running: bool = False) -> Opening | None:
@@ -74,19 +73,17 @@ class Recorder:
         # An error handler may have chosen another status for the exception.
         if status == 500 and (answer := await self.answer_not_now()):
             return answer
-        self._status, self._headers, self._is_running = status, headers, is_running
-        self._awaits_status = self._attempt.begin_response(status, headers)
-        self._ending = self._attempt.ending(status)
-        if not self._awaits_status and self._ending not in RECORDED:
-            return await self._hold_or_leave()
-        self._state, self._is_stored = "buffering", self._ending == "stored"
+        self._state, self._status, self._headers = "buffering", status, headers
+        self._has_responded = not self._attempt.has_raised
+        has_declared = self._attempt.execution.disposition in ("stored", "released")
+        self.awaits_return = is_running and status >= 400 and not has_declared
         if (header(headers, "content-type") or "").lower().startswith("text/event-stream"):
             return await self.interrupt()
         length = content_length(headers)
         if length is None:
             self.idle_timeout = self._shared.buffer_idle_timeout
         is_too_long = (length or 0) > self._attempt.endpoint.rules.max_response_bytes
-        return self._pass_on("size-exceeded") if is_too_long else None
+        return await self._pass_on("size-exceeded") if is_too_long else None
 
     async def write(self, chunk: bytes, *, is_last: bool) -> Opening | None:
         if self._state == "passing":
@@ -94,44 +91,35 @@ class Recorder:
                 self._hash.update(chunk)
             if is_last:
                 await self._end_passing(is_whole=True)
-        if self._state not in ("buffering", "failing"):
+        if self._state != "buffering":
             return None
         self._body += chunk
         has_room = self._shared.responses.reserve(self._share, len(chunk), self._shared.runtime.now())
-        fits = has_room and len(self._body) <= self._attempt.endpoint.rules.max_response_bytes
-        if self._state == "failing":
-            self._has_whole_body = is_last
-            return None if fits or is_last else await self.interrupt()
+        self._fits = has_room and len(self._body) <= self._attempt.endpoint.rules.max_response_bytes
         if not is_last:
-            return None if fits else self._pass_on("size-exceeded")
-        if self._awaits_status:
-            self._attempt.judge_call(self._headers, bytes(self._body) if fits else None)
-        # The application may have chosen a disposition while it wrote the body.
-        self._ending = self._attempt.ending(self._status)
-        if self._ending not in RECORDED:
-            self._has_whole_body = True
-            return await self._hold_or_leave()
-        if fits and not self._attempt.is_partial:
-            return await self._record(None, None)
-        return await self._record("size-exceeded", hashlib.sha256(self._body).hexdigest())
+            return None if self._fits else await self._pass_on("size-exceeded")
+        if not self.awaits_return:
+            return await self._record(is_running=False)
+        self._state, self.idle_timeout = "waiting", RETURN_TIMEOUT
+        return None
 
     async def interrupt(self) -> Opening | None:
-        """The body is a stream, which may never end, so its caller waits no longer."""
-        if self._state == "failing":
-            self._state = "outlasted"
-            headers = self._attempt.mark_unrecorded(self._status, self._headers, is_released=False)
-            return Opening(Envelope(self._status, self._take_body(), headers), self._has_whole_body)
-        return self._pass_on("streaming") if self._state == "buffering" else None
+        """The body is a stream, which may never end, or the application works on. So its caller waits no longer."""
+        if self._state == "waiting":
+            return await self._record(is_running=True)
+        return await self._pass_on("streaming") if self._state == "buffering" else None
 
     async def end(self, *, is_caller_gone: bool = False) -> Opening | None:
         """The application has ended. A body that has not is broken off."""
+        if self._state == "waiting":
+            return await self._record(is_running=False)
         if self._state == "passing" and is_caller_gone and not self._has_raised and self._is_download():
             await self._end_passing(is_whole=False)
         if self._state in ("buffering", "passing"):
             self._attempt.break_off()
         if self._state == "passing":
             await self._end_passing(is_whole=False)
-        return await self._leave_unrecorded() if self._state in ("buffering", "failing") else None
+        return await self._end_before_body(None, is_running=False) if self._state == "buffering" else None
 
     async def answer_not_now(self) -> Opening | None:
         """Answers for an application that has raised `NotNow` before its response began."""
@@ -143,13 +131,13 @@ class Recorder:
     def discard(self) -> None:
         """Forgets a response of which nothing has been recorded or sent."""
         self._state, self._body, self.idle_timeout = "new", bytearray(), None
-        self._is_stored = self._has_raised = self._has_whole_body = False
+        self._has_raised = self._has_responded = self.awaits_return = False
 
     def note_exception(self) -> None:
         """The application has raised an exception that it did not handle. It is the current one."""
         self._has_raised = True
-        if self._state in ("new", "failing", "outlasted"):
-            self._attempt.note_exception(sys.exc_info()[1])
+        if self._state == "new" or self.awaits_return:
+            self._attempt.note_exception(sys.exception(), has_responded=self._state != "new")
         self._report_late_failure()
 
     async def close(self, *, is_caller_gone: bool = True) -> None:
@@ -159,49 +147,45 @@ class Recorder:
                 self._state = "done"
                 await self._attempt.die()
             await self.end(is_caller_gone=is_caller_gone)
-            if self._state == "outlasted":
-                self._state = "done"
-                cause = self._attempt.cause(self._status, is_outlasted=True)
-                await self._attempt.give_up_key(self._attempt.ending(self._status), cause)
+            await self._attempt.end_work()
             self._report_late_failure()
         finally:
             self._shared.responses.free(self._share)
 
     def _report_late_failure(self) -> None:
         """Reports once, and after the verdict of the response."""
-        if self._has_raised and self._is_stored and self._state == "done":
-            self._is_stored = False
+        if self._has_raised and self._has_responded and self._attempt.is_stored:
+            self._has_responded = False
             self._attempt.report_late_failure()
 
     def _is_download(self) -> bool:
         """An application that declares the length of a long body has done its work before."""
         return self._unavailable == "size-exceeded" and content_length(self._headers) is not None
 
-    async def _hold_or_leave(self) -> Opening | None:
-        if self._is_running and self._attempt.has_failed(self._status):
-            self._state, self._is_stored, self.idle_timeout = "failing", False, RETURN_TIMEOUT
-            return None
-        return await self._leave_unrecorded()
-
-    async def _leave_unrecorded(self) -> Opening:
-        self._state, self._is_stored = "done", False
-        headers = await self._attempt.leave_unrecorded(self._status, self._headers)
-        return Opening(Envelope(self._status, self._take_body(), headers), self._has_whole_body)
-
-    async def _record(self, unavailable: Unavailable | None, sha256: str | None) -> Opening:
+    async def _record(self, *, is_running: bool) -> Opening:
         self._state, body = "done", self._take_body()
-        if unavailable:
-            stored = encode_outcome(self._status, unavailable, sha256)
-        elif self._attempt.has_error_page and self._status >= 500:
-            stored = self._attempt.encode_failure()
+        if self._fits:
+            response = Response(self._status, self._headers, body)
         else:
-            stored = self._attempt.encode(Envelope(self._status, body, self._headers))
-        result = await self._attempt.record(self._ending, stored, self._headers, unavailable)
+            response = Response(self._status, self._headers, b"", "size-exceeded", hashlib.sha256(body).hexdigest())
+        return self._opening(await self._attempt.end(response, is_running=is_running), body, is_complete=True)
+
+    async def _end_before_body(self, unavailable: Unavailable | None, *, is_running: bool) -> Opening:
+        """The caller gets the head only after the store's decision, so that a retry finds the key that way."""
+        self._state, body = "done", self._take_body()
+        self._shared.responses.free(self._share)
+        response = Response(self._status, self._headers, b"", unavailable)
+        return self._opening(await self._attempt.end(response, is_running=is_running), body, is_complete=False)
+
+    def _opening(self, result: Headers | Envelope, body: bytes, *, is_complete: bool) -> Opening:
         if isinstance(result, Envelope):
             return Opening(result, is_complete=True, is_replay=True)
-        return Opening(Envelope(self._status, body, result), is_complete=True)
+        return Opening(Envelope(self._status, body, result), is_complete)
 
-    def _pass_on(self, unavailable: Unavailable) -> Opening:
+    async def _pass_on(self, unavailable: Unavailable) -> Opening:
+        has_given_up = self._attempt.execution.disposition in ("released", "lapses")
+        if has_given_up or not (200 <= self._status <= 299 or self.awaits_commit):
+            return await self._end_before_body(unavailable, is_running=self.awaits_return)
         self._state, self._unavailable, body = "passing", unavailable, self._take_body()
         self._shared.responses.free(self._share)
         self._hash.update(body)
@@ -210,9 +194,8 @@ class Recorder:
             self._cancel_limit = self._shared.runtime.later(
                 self._attempt.work_time_left(), lambda: self._end_passing(is_whole=False)
             )
-        return Opening(
-            Envelope(self._status, body, self._attempt.mark_passing(self._ending, self._headers, unavailable))
-        )
+        headers = self._attempt.marks.apply(self._headers, "executed", None, unavailable)
+        return Opening(Envelope(self._status, body, headers))
 
     async def _end_passing(self, *, is_whole: bool) -> None:
         if self._state != "passing":
@@ -221,13 +204,9 @@ class Recorder:
             self._cancel_limit()
         if self.awaits_commit:
             self._attempt.break_off()
-        self._state, ending = "done", self._attempt.ending(self._status)
-        if ending in RECORDED:
-            sha256 = self._hash.hexdigest() if is_whole and self._unavailable == "size-exceeded" else None
-            outcome = encode_outcome(self._status, self._unavailable, sha256)
-            await self._attempt.record(ending, outcome, (), self._unavailable)
-        else:
-            await self._leave_unrecorded()
+        self._state = "done"
+        sha256 = self._hash.hexdigest() if is_whole and self._unavailable == "size-exceeded" else None
+        await self._attempt.end(Response(self._status, self._headers, b"", self._unavailable, sha256))
 
     def _take_body(self) -> bytes:
         body, self._body = bytes(self._body), bytearray()

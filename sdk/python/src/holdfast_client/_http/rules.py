@@ -10,15 +10,8 @@ from ..model import Contract
 type Stage = Literal["off", "observe", "optional", "required", "strict"]
 type Profile = Literal["default", "ietf", "stripe", "oasis"]
 type WebhookKind = Literal["signed", "unverified"]
-type Ending = Literal["stored", "stored_failure", "refused", "released", "failed", "lapses"]
-"""What happens to a key. `stored_failure`: stored, and marked as an unknown outcome. `refused`: stored for the caller's
-credentials only. `failed`: the lease ends at once. `lapses`: it runs out."""
 
 MAX_BODY_BYTES = 1024 * 1024
-REDIRECTS = (307, 308)
-RECORDED = ("stored", "stored_failure", "refused")
-# They refuse the form of a message, before any handler, and the client sends it again in another form.
-_OF_FORM = frozenset({*REDIRECTS, 407, 411, 415, 417, 421, 425, 426, 428, 431})
 HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _ALL_HEADERS = "*"
 # They belong to one connection, moment, caller or trace.
@@ -34,7 +27,6 @@ _CREDENTIALS = tuple(
     secret security-token session-id session-token set-cookie subject-token vault-token x-token xsrf-token""".split()
 )
 _OWN_PREFIXES = ("holdfast-", "idempotency-", "idempotent-", "repeatability-")
-_SUCCESSES = range(200, 300)
 _DEFAULT_BODY_BYTES = 256 * 1024
 _DAY = 86_400.0
 _CHOICES = {
@@ -82,13 +74,13 @@ def key_header(profile: Profile) -> str:
     return "repeatability-request-id" if profile == "oasis" else "idempotency-key"
 
 
-def is_failure(status: int) -> bool:
-    # Timeout middleware answers 408 after the handler has begun.
-    return status >= 500 or status == 408
-
-
 def is_never_stored(name: str) -> bool:
     return name in _NEVER_STORED or name.startswith(_OWN_PREFIXES)
+
+
+def is_withheld(name: str) -> bool:
+    """Whether a response header that is not stored also stays out of an End: a credential, or one of the protocol."""
+    return name.endswith((*_CREDENTIALS, "set-cookie2")) or name.startswith(_OWN_PREFIXES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +95,8 @@ class Rules:
             The severity `critical`, or a policy with `on_lapse = "hold"`, overrules it.
         shared_keys: All callers are one, so a key does not belong to the credentials and the host name that used it.
         on_failure: What happens to the key after a 5xx, a 408, or most webhook 4xx. `release` states that nothing was
-            executed; with `lapse` the lease expires, and the policy decides.
+            executed, which `critical` or a written `hold` overrules. With `lapse` the lease expires, and the policy
+            decides.
         in_flight: The status of `in-progress`: 409 (`conflict`) or 423 (`locked`).
         lease: Seconds that an attempt may go without an extension.
         retention: Seconds for which a response is kept.
@@ -160,8 +153,6 @@ class EffectiveRules:
         known = contract or UNKNOWN_CONTRACT
         self.given = rules
         self.webhook = webhook
-        self.regrants = known.on_lapse == "regrant" or (known.hold_by_default and rules.repeatable)
-        self._holds_by_default = known.hold_by_default and not self.regrants
         self.stage: Stage = rules.stage or known.stage
         self.profile: Profile = rules.profile
         self.key_header = key_header(rules.profile)
@@ -170,48 +161,7 @@ class EffectiveRules:
         self.max_response_bytes = _first(rules.max_response_bytes, known.max_body_bytes)
         self.fingerprint_headers = contract.fingerprint_headers if contract else None
         self.client_header = known.client_header
-        self._statuses = _first(rules.statuses, known.statuses)
         self._headers = known.headers if rules.headers is None else {name.lower() for name in rules.headers}
-
-    @property
-    def stores_exceptions(self) -> bool:
-        """Whether an exception is stored as a 500. Otherwise its key lapses."""
-        return self._holds_by_default and self.given.on_failure is None and self._statuses is None
-
-    def ending(self, status: int, *, has_retry_after: bool, has_credentials: bool, is_grpc: bool = False) -> Ending:
-        """Returns what happens to a key whose request was answered so. No list of statuses applies to gRPC."""
-        listed = self._listed(is_grpc)
-        if listed is None or status not in listed:
-            if status in _OF_FORM or (has_retry_after and (400 <= status < 500 or status == 503)):
-                return "released"
-            if is_failure(status):
-                return self.after_failure(status, is_grpc=is_grpc)
-            if status < 200 or (status < 400 and listed is not None):
-                return "lapses"
-            # A sender retries after any status, so handlers choose theirs freely. But a forgery must not hold an id.
-            if self.webhook == "signed" or (self.webhook and status not in (401, 403)):
-                return self.after_failure(status)
-            if listed is not None:
-                return "released"
-        if is_failure(status):
-            return "stored_failure"
-        if status == 402 and self.profile == "stripe":
-            return "stored"
-        # Otherwise anyone could fill the store with refusals.
-        if status == 401 and not has_credentials:
-            return "released"
-        return "refused" if 401 <= status <= 403 else "stored"
-
-    def after_failure(self, status: int = 500, *, is_grpc: bool = False) -> Ending:
-        """Returns the ending of a response that leaves open what was executed."""
-        has_list = self._listed(is_grpc) is not None
-        if self.profile == "stripe" and not has_list and status != 408:
-            return "stored_failure"
-        if self.given.on_failure:
-            return "released" if self.given.on_failure == "release" else "lapses"
-        if self.regrants:
-            return "failed"
-        return "stored_failure" if self._holds_by_default and not has_list else "lapses"
 
     def names_header(self, name: str) -> bool:
         return name in self._headers
@@ -221,15 +171,11 @@ class EffectiveRules:
         is_named = name in self._headers or (_ALL_HEADERS in self._headers and not name.endswith(_CREDENTIALS))
         return (is_named or name in ("content-type", "content-encoding")) and not is_never_stored(name)
 
-    def _listed(self, is_grpc: bool) -> Collection[int] | None:
-        return None if is_grpc and not self.webhook else self._statuses
-
 
 def _with_webhook_defaults(rules: Rules) -> Rules:
-    """A sender retries whatever is no success, and none delivers an event again after 31 days."""
+    """No sender delivers an event again after 31 days."""
     return replace(
         rules,
-        statuses=_first(rules.statuses, _SUCCESSES),
         retention=_first(rules.retention, 31 * _DAY),
         max_request_bytes=MAX_BODY_BYTES if isinstance(rules.max_request_bytes, _Default) else rules.max_request_bytes,
     )

@@ -4,14 +4,16 @@ It uses a key of its own, so nothing from this stage is replayed once the endpoi
 """
 
 import hashlib
+import sys
 from dataclasses import replace
 
+from .._core.ending import Ending
 from .._core.grant import GrantState, KeepAlive
 from ..errors import GrantExpiredError, StoreError
-from ..model import Headers, Mismatch, Replay
+from ..model import Envelope, Headers, Mismatch, OtherCaller, Replay
 from . import problems
 from .engine import Admitted
-from .envelopes import encode_outcome, header
+from .envelopes import ending_of
 from .problems import Refusal
 
 
@@ -23,11 +25,9 @@ class Shadow:
         self._endpoint = admitted.endpoint
         self._shared = admitted.endpoint.shared
         self._body = bytearray()
-        self._status: int | None = None
-        self._has_retry_after = False
+        self._ending: Ending | None = None
         self._replay: Replay | None = None
         self._finished = self._shared.runtime.signal()
-        self._is_finished = False
         self._is_copying = self._shared.observed.take()
         if not self._is_copying:
             self._endpoint.report("unseen")
@@ -44,13 +44,22 @@ class Shadow:
 
     def finish(self, status: int | None, headers: Headers = ()) -> None:
         """`status` is `None` if the application failed. Only the first call counts."""
-        if not self._is_finished:
-            self._is_finished, self._status = True, status
-            self._has_retry_after = header(headers, "retry-after") is not None
+        if self._ending is None:
+            self._ending = self._describe(status, headers)
             self._finished.set()
         if self._is_copying:
             self._is_copying = False
             self._end("unseen")
+
+    def _describe(self, status: int | None, headers: Headers) -> Ending:
+        error = sys.exception()
+        if status is None and not isinstance(error, Exception):
+            return Ending(interruption="disconnect", may_continue=True)
+        ending = ending_of(Envelope(status or 500, b"", headers), self._endpoint.rules)
+        ending.unavailable = "size-exceeded"
+        if status is None:
+            ending.exception, ending.may_continue = type(error).__name__, True
+        return ending
 
     def _end(self, verdict: str) -> None:
         self._shared.observed.give_back()
@@ -72,10 +81,12 @@ class Shadow:
         reservation = self._admitted.reservation(key, self._body, 0.0)
         if isinstance(reservation, Refusal):
             return reservation.code
-        grant = (await self._shared.store.reserve_in_place(replace(reservation, repeatable=True, kind=None))).outcome
+        grant = (await self._shared.store.reserve_in_place(replace(reservation, kind=None))).outcome
         if isinstance(grant, Replay):
             self._replay = grant
             return "replayed"
+        if isinstance(grant, OtherCaller):
+            self._shared.log_advice(self._endpoint.name, grant.advice)
         if not isinstance(grant, GrantState):
             return "key-reused" if isinstance(grant, Mismatch) else problems.of_outcome(grant).code
         grant.start()
@@ -85,15 +96,7 @@ class Shadow:
             await self._finished.wait(rules.given.work_limit)
         finally:
             keep_alive.stop()
-        if self._status is None:
-            return "died"
-        has_credentials = self._admitted.has_credentials
-        match rules.ending(self._status, has_retry_after=self._has_retry_after, has_credentials=has_credentials):
-            case "stored" | "stored_failure":
-                await grant.complete(encode_outcome(200, "size-exceeded", None), None)
-                return "executed"
-            case "refused" | "released" | "failed":
-                await grant.try_release()
-                return "released"
-            case "lapses":
-                return "unknown"
+        ending = self._ending or Ending(interruption="timeout", may_continue=True)
+        ending.kind = reservation.kind
+        ended = await grant.end(ending)
+        return "died" if ending.may_continue else ended.status
