@@ -20,6 +20,7 @@ export class Script {
     return {
       tenant: (request) => this.tenant(header(request, "conformance-tenant")),
       scope: mount.scope_header && ((request) => header(request, mount.scope_header)),
+      caller: mount.caller_header && ((request) => header(request, mount.caller_header)),
       key: mount.key,
       webhook: mount.webhook,
       endpoint: mount.endpoint,

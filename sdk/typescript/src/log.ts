@@ -1,3 +1,9 @@
+import { now } from "./platform/clock.js";
+
+const MINUTE_MS = 60_000;
+/** Callers choose paths, so the number of endpoints has no limit of its own. */
+const MAX_ENDPOINTS = 1024;
+
 /** Receives what an operator should look at. The message is constant; fields never have a body or a secret. */
 export type Log = (message: string, fields: Record<string, unknown>) => void;
 
@@ -19,6 +25,21 @@ export function onceEach(log: Log): Log {
   return (message, fields) => {
     if (!logged.has(message)) log(message, fields);
     logged.add(message);
+  };
+}
+
+/** Passes on at most one message a minute for each value of the field `endpoint`. */
+export function everyMinute(log: Log): Log {
+  /** The oldest first. */
+  const loggedAt = new Map<unknown, number>();
+  return (message, fields) => {
+    for (const [endpoint, at] of loggedAt) {
+      if (now() - at < MINUTE_MS) break;
+      loggedAt.delete(endpoint);
+    }
+    if (loggedAt.has(fields.endpoint) || loggedAt.size === MAX_ENDPOINTS) return;
+    loggedAt.set(fields.endpoint, now());
+    log(message, fields);
   };
 }
 

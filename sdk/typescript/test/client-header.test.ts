@@ -17,7 +17,7 @@ test("reservations and traffic reports name the client by the header, or else by
   };
   const node = await scriptedNode(({ path }) => {
     if (path.startsWith("/v1/contract")) return contract;
-    return path === "/v1/reserve" ? GRANTED : { recorded: "answer", expires_at_unix_ms: 1 };
+    return path === "/v1/reserve" ? GRANTED : { outcome: "stored", expires_at_unix_ms: 1 };
   });
   const client = new Client({ nodes: [node.address] });
   const address = await SERVICES.express5(client, () => 201, {});

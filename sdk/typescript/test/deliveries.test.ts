@@ -88,6 +88,7 @@ test("an unverified delivery keeps its id, and needs its whole body", async () =
 test("only messages and failed webhooks say what they are, and a failure to keep one changes nothing", async () => {
   const node = await scriptedNode(({ path, body, res }) => {
     if (path === "/v1/reserve") return body.key.endsWith("held") ? { outcome: "outcome_unknown", attempt: 1 } : GRANTED;
+    if (path === "/v1/end") return { outcome: "stored", expires_at_unix_ms: 1 };
     if (path === "/v1/complete") return { recorded: "answer", expires_at_unix_ms: 1 };
     return problem(res, "forbidden", { retryable: false });
   });

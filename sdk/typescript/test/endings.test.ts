@@ -1,4 +1,4 @@
-// Executions whose response is not the end of their work: timeouts, failures around a response, and redirects.
+// Executions whose response is not the end of their work: timeouts, failures around a response.
 
 import assert from "node:assert/strict";
 import { createServer, type Server } from "node:http";
@@ -119,7 +119,7 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
         assert.equal(await charge.send(address), "503 unknown slow");
         charge.finish();
         await eventually(async () => (await stateOf(charge.key)) === state);
-        assert.match(await charge.send(address), /handler-failed|outcome-unknown/);
+        assert.match(await charge.send(address), /^503 replayed slow|outcome-unknown/);
       }
     });
 
@@ -281,40 +281,38 @@ describe("Request to Response", () => {
     assert.equal(await forWeb.idempotency(client)(() => used)(requestOf(newKey())), used);
   });
 
-  test("the lease is cut after an extension that is in flight, and a release is the handler's word", async () => {
-    const [extending, answer, order] = [Promise.withResolvers<void>(), Promise.withResolvers<void>(), [] as string[]];
+  test("an End is sent again after an extension that may have replaced its lease", async () => {
+    const [extending, ending, order] = [Promise.withResolvers<void>(), Promise.withResolvers<void>(), [] as string[]];
     const node = await scriptedNode(async ({ path, body, res }) => {
       if (path === "/v1/reserve") return { ...GRANTED, lease_ms: 45_000 };
-      if (path === "/v1/release") return order.push("release") && { outcome: "released" };
+      if (path === "/v1/end") {
+        ending.resolve();
+        return order.push("end") && { outcome: "lapses" };
+      }
       if (path !== "/v1/extend") return problem(res, "unknown", { retryable: false });
       extending.resolve();
-      if (body.lease_ms !== 50) await answer.promise;
-      return order.push(`${body.lease_ms} ms`) && { outcome: "extended", lease_ms: body.lease_ms };
+      await ending.promise;
+      return order.push("extend") && { outcome: "extended", lease_ms: body.lease_ms };
     });
-    const scripted = new Client({ nodes: [node.address] });
-    const handler = forWeb.idempotency(scripted, { reportTraffic: false, rules: { repeatable: true } })(
-      async (_request, isClean: boolean) => {
-        await extending.promise;
-        if (isClean) currentExecution()?.setDisposition("released");
-        // The answer follows a round trip, in which a cut that does not wait would arrive.
-        else setImmediate(() => scripted.lookup("default", "other").catch(answer.resolve));
-        return new Response("sorry", { status: 500 });
-      },
-    );
-    assert.equal(await shown(await handler(requestOf("k"), false)), "500 released sorry");
-    assert.equal(order.splice(0).join(), "45000 ms,50 ms");
-    assert.equal(await shown(await handler(requestOf("k"), true)), "500 released sorry");
-    assert.equal(order.filter((call) => call !== "45000 ms").join(), "release");
+    const protect = forWeb.idempotency(new Client({ nodes: [node.address] }), { reportTraffic: false });
+    const handler = protect(() => extending.promise.then(() => new Response("sorry", { status: 500 })));
+    assert.equal(await shown(await handler(requestOf("k"))), "500 unknown sorry");
+    assert.deepEqual(order, ["end", "extend", "end"]);
   });
 
-  test("if the store fails while a redirect is looked up, the request is neither executed nor refused as another one", async () => {
-    const node = await scriptedNode(({ path, res }) =>
-      path === "/v1/reserve" ? { outcome: "mismatch" } : problem(res, "no-leader"),
-    );
+  test("a response of any status leaves as unrecorded while the store is away, and its End is sent again", async () => {
+    let isAway = true;
+    const node = await scriptedNode(({ path, res }) => {
+      if (path === "/v1/reserve") return GRANTED;
+      return path === "/v1/end" && !isAway ? { outcome: "released" } : problem(res, "no-leader");
+    });
     const scripted = new Client({ nodes: [node.address], attempts: 1, log() {} });
-    const protect = forWeb.idempotency(scripted, { reportTraffic: false, rules: { fail: "open" } });
-    const response = await protect(() => assert.fail("executed"))(requestOf("k"));
-    assert.match(await shown(response), /^503 null .*store-unavailable/);
+    const protect = forWeb.idempotency(scripted, { reportTraffic: false, recordLimitMs: 50, rules: { statuses: [] } });
+    const handler = protect(() => new Response("later", { status: 429, headers: { "retry-after": "1" } }));
+    assert.equal(await shown(await handler(requestOf("k"))), "429 unrecorded later");
+    isAway = false;
+    assert.equal(await protect.settle(60_000), 0);
+    assert.deepEqual([node.calls.at(-1)?.path, node.calls.at(-1)?.body.statuses], ["/v1/end", [100]]);
   });
 });
 

@@ -94,6 +94,40 @@ test("only an equal request takes over a key without a final answer, once", asyn
   assert.notEqual(await keyOf(PAID), key);
 });
 
+test("a stored 403 ends an operation whose first answer was lost", async () => {
+  const { keyOf } = scripted();
+  const lost = await keyOf(undefined);
+  assert.equal(await keyOf({ status: 403, headers: { "idempotent-replayed": "true" } }), lost);
+  assert.notEqual(await keyOf(PAID), lost);
+});
+
+test("a try with a new token or signature keeps its key, and another caller does not get it", async () => {
+  const jwt = (claims: object) => `Bearer e30.${Buffer.from(JSON.stringify(claims)).toString("base64url")}.c2ln`;
+  const aws = (id: string, day: number) =>
+    `AWS4-HMAC-SHA256 Credential=${id}/${day}/eu/s3/aws4_request, Signature=${day}`;
+  const cases: [name: string, first: string, retry: string, isSame: boolean][] = [
+    ["authorization", jwt({ sub: "zoë?>", iat: 1 }), jwt({ sub: "zoë?>", iat: 2 }), true],
+    ["authorization", jwt({ sub: "ada" }), jwt({ sub: "bob" }), false],
+    ["authorization", jwt({ sub: "ada", tid: 1 }), jwt({ sub: "ada", tid: 2 }), false],
+    ["authorization", jwt({ iat: 1 }), jwt({ iat: 2 }), false],
+    ["authorization", "Bearer a.b.c", "Bearer a.d.c", false],
+    ["authorization", aws("ADA", 1), aws("ADA", 2), true],
+    ["authorization", aws("ADA", 1), aws("BOB", 1), false],
+    ["x-signature", "1", "2", true],
+    ["dpop", "1", "2", true],
+    ["cookie", "session=a; trace_id=1", "trace_id=2; session=a", true],
+    ["cookie", "session=a", "session=b", false],
+    ["x-request-user", "1", "2", false],
+    ["x-request-token", "1", "2", false],
+    ["x-shelf", "1", "2", false],
+  ];
+  for (const [name, first, retry, isSame] of cases) {
+    const { keyOf } = scripted();
+    const lost = await keyOf(undefined, { headers: { [name]: first } });
+    assert.equal((await keyOf(PAID, { headers: { [name]: retry } })) === lost, isSame, `${name}: ${retry}`);
+  }
+});
+
 test("a form is compared by its fields, and a large body to its end", async () => {
   const { keyOf } = scripted();
   const form = (end: string) => {

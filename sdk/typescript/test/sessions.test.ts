@@ -375,12 +375,14 @@ test("a refused Reserve is not resent with less than half a time limit left", as
 
 test("16,384 calls are withdrawn, 128 at a time", async () => {
   let [open, mostOpen, checked] = [0, 0, 0];
-  const withdrawals = new Withdrawals(new Caller({ nodes: ["127.0.0.1:1"] }), async () => {
+  const call = async ({ request }: Json) => {
+    assert.equal(request().path, "/v1/withdraw");
     mostOpen = Math.max(mostOpen, ++open);
     await null;
     [open, checked] = [open - 1, checked + 1];
-    return { state: "completed" } as Json;
-  });
+    return { message: { completed: true } };
+  };
+  const withdrawals = new Withdrawals({ call } as Json);
   times(17_000, () => withdrawals.add({ route: { tenant: "shop", key: "k" }, request: () => ({ path: "/" }) }));
   await eventually(() => checked > 0);
   assert.deepEqual([checked, mostOpen], [16_384, 128]);

@@ -151,7 +151,7 @@ describe("uploads", { concurrency: true }, () => {
     });
 
     test(`${name}: under hold the lease of a broken body runs out`, async () => {
-      const { upload, verdict, state } = await beginUpload(service, parse, { rules: { onLapse: "hold" } });
+      const { upload, verdict, state } = await beginUpload(service, parse, { rules: { repeatable: false } });
       upload.destroy();
       assert.deepEqual([await verdict, await state()], ["unknown", "held"]);
     });

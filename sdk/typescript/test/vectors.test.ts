@@ -6,15 +6,12 @@ import type { Grant } from "../src/client/grant.js";
 import { decide } from "../src/client/verdict.js";
 import { Execution } from "../src/execution.js";
 import { admit, readKey } from "../src/http/admission.js";
-import { callerDigest, credentialsOf, hostNameOf, kindOfHeader } from "../src/http/caller.js";
-import { endingOf } from "../src/http/ending.js";
-import { STATUS_OF_CODE } from "../src/http/grpc-web.js";
 import { describedHeaders, marksOf, productOf, withMarks } from "../src/http/headers.js";
 import { keySourceOf } from "../src/http/key-source.js";
 import { problemResponse, refusalOfDenial } from "../src/http/refusals.js";
 import { resolveRules } from "../src/http/rules.js";
+import { fieldsOf, hostOf, isSecretHeader, jointDigest, senderOf } from "../src/http/sender.js";
 import { decodeEnvelope, encodeOutcome, encodeResponse } from "../src/http/stored-response.js";
-import { withWebhookDefaults } from "../src/http/webhook.js";
 import {
   childKey,
   type Envelope,
@@ -155,31 +152,16 @@ test("admission", async () => {
   });
 });
 
-test("the ending of each status", async () => {
-  const { statuses, grpc_statuses } = vectors("endings");
-  await each(statuses, ({ rules: given, retry_after: hasRetryAfter, credentials: hasCredentials, ...ranges }) => {
-    const { on_failure: onFailure, on_lapse: onLapse, webhook, ...rest } = given;
-    const options = { ...rest, onFailure, onLapse };
-    const rules = resolveRules(undefined, webhook ? withWebhookDefaults(options) : options, webhook);
-    for (let status = 100; status < 600; status++) {
-      const ending = endingOf({ status, hasRetryAfter, hasCredentials }, rules);
-      const holds = ranges[ending].some(([from, to]: Json) => from <= status && status <= to);
-      assert.ok(holds, `status ${status}`);
-    }
-  });
-  assert.deepEqual(STATUS_OF_CODE, grpc_statuses);
-});
-
 test("callers", async () => {
-  const { cases, ...names } = vectors("callers");
-  for (const kind of ["secret", "identity", "neutral"])
-    await each(names[kind], (name) => assert.equal(kindOfHeader(name), kind));
-  await each(cases, ({ key, headers, has_credentials, caller, of_webhook }) => {
-    const [host, credentials] = [hostNameOf(headers), credentialsOf(headers)];
-    assert.deepEqual(
-      [credentials !== "", callerDigest(key, host, credentials), callerDigest(key, host, "")],
-      [has_credentials, caller, of_webhook],
-    );
+  const { cases, omitted, omitted_beginnings, secret_words, secret, not_secret } = vectors("callers");
+  const begun = omitted_beginnings.flatMap((beginning: string) => [`${beginning}key`, `x-${beginning}key`]);
+  await each([...omitted, ...begun], (name) => assert.equal(fieldsOf([[name, "1"]]).size, 0));
+  await each([...secret, ...secret_words], (name) => assert.ok(isSecretHeader(name)));
+  await each([...not_secret, ...begun], (name) => assert.ok(!isSecretHeader(name)));
+  await each(cases, ({ key, headers, named, host, fields, caller, digest_fields, joint_digest }) => {
+    const sender = senderOf(key, hostOf(headers), fieldsOf(headers), named);
+    assert.deepEqual([sender.host, Object.fromEntries(sender.fields), sender.caller], [host, fields, caller]);
+    assert.equal(jointDigest(key, fieldsOf(headers), digest_fields), joint_digest);
   });
 });
 

@@ -3,6 +3,7 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { StoreClient } from "../client/store-client.js";
 import { executionOf } from "../execution.js";
+import { idOfClaims, idOfUser } from "../http/identity.js";
 import { toEnvelope } from "../http/stored-response.js";
 import { Middleware } from "../middleware/middleware.js";
 import type { MiddlewareOptions, Settling } from "../middleware/options.js";
@@ -51,6 +52,7 @@ export function idempotency<Request extends IncomingMessage = IncomingMessage>(
       target: originalUrl,
       rightOrder: "mount idempotency(client) before what reads the body, or keep its bytes in req.rawBody",
       log: client.log,
+      authenticatedCaller: () => authenticatedCaller(req),
       isBodyConsumed: () => isConsumed(req),
       tapBody: (sink) => tapIncoming(req, sink),
       earlierHeaders: () => res.getHeaders(),
@@ -79,6 +81,14 @@ export function noteError(error: unknown, req: IncomingMessage, _res: ServerResp
 /** Sends a `Response`, such as that of a saga. */
 export async function send(res: ServerResponse, response: Response): Promise<void> {
   sendWhole(res, await toEnvelope(response));
+}
+
+/** Passport has a user, and express-jwt the claims of a verified token. Any other `req.user` may be a guest. */
+function authenticatedCaller(req: object): string | undefined {
+  const { user, auth, isAuthenticated } = req as { user?: unknown; auth?: unknown; isAuthenticated?: unknown };
+  const isOfPassport = typeof isAuthenticated === "function" && isAuthenticated.call(req) === true;
+  const ids = [isOfPassport && idOfUser(user), idOfClaims(auth)];
+  return ids.filter(Boolean).join(" ") || undefined;
 }
 
 /** Express shows errors only to handlers behind the route, so one is appended when the first request arrives. */

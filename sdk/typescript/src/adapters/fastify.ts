@@ -5,6 +5,7 @@ import { IncomingMessage, type OutgoingHttpHeaders } from "node:http";
 import { finished, PassThrough, type Readable } from "node:stream";
 import type { FastifyInstance, FastifyPluginAsync, FastifyRequest, RawServerBase } from "fastify";
 import type { StoreClient } from "../client/store-client.js";
+import { idOfUser } from "../http/identity.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import type { Sink, TapEnd } from "../middleware/exchange.js";
 import { Middleware } from "../middleware/middleware.js";
@@ -39,6 +40,7 @@ export function idempotency(client: StoreClient, options: MiddlewareOptions<Fast
         target: request.originalUrl,
         rightOrder: "register idempotency(client) before hooks that read the body, and read none in onRequest",
         log: client.log,
+        authenticatedCaller: () => idOfUser((request as { user?: unknown }).user),
         isBodyConsumed: () => isConsumed(payload),
         tapBody(sink) {
           // Parsers of multipart bodies read `request.raw`, so that stream has to stay whole.

@@ -3,6 +3,7 @@
 import type { Context, Env, MiddlewareHandler } from "hono";
 import type { StoreClient } from "../client/store-client.js";
 import { currentExecution, executionOf } from "../execution.js";
+import { idOfClaims } from "../http/identity.js";
 import { Middleware } from "../middleware/middleware.js";
 import type { MiddlewareOptions, Settling } from "../middleware/options.js";
 import { WebExchange } from "./web-exchange.js";
@@ -33,6 +34,7 @@ export function idempotency<E extends Env = Env>(
       keptBody: hasKeptBody(context) ? () => context.req.arrayBuffer() : undefined,
       isKeptParsed: Object.keys(context.req.bodyCache)[0] === "json",
       isAnswered,
+      authenticatedCaller: () => idOfClaims((context as Context).get("jwtPayload")),
       async next() {
         earlier = headersSoFar(context);
         const late = await catchLateResponse(context, next);

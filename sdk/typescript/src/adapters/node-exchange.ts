@@ -23,6 +23,7 @@ export interface NodeFramework<Request> {
   target: string;
   rightOrder: string;
   log: Log;
+  authenticatedCaller(): string | undefined;
   isBodyConsumed(): boolean;
   tapBody(sink: Sink): Promise<TapEnd>;
   /** The stream from which the application reads the body, if that is not `req`. */
@@ -36,6 +37,9 @@ export interface NodeFramework<Request> {
   /** A handler may return a promise of its response's end, so one that has not ended shows work only after an error. */
   handlersAwaitResponses?: boolean;
 }
+
+/** What timeout middleware answers. */
+const TIMEOUTS = [408, 503, 504];
 
 /** Requests of which only a tap has read, which has put all of it back. */
 const restored = new WeakSet<Readable>();
@@ -82,6 +86,10 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   /** Whether the application was called under the middleware. */
   get isExecuted(): boolean {
     return this.#capture !== undefined;
+  }
+
+  authenticatedCaller(): string | undefined {
+    return this.#framework.authenticatedCaller();
   }
 
   isBodyConsumed(): boolean {
@@ -170,9 +178,14 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     if (this.#runningHandlers > 0) await new Promise((resolve) => setImmediate(resolve));
     const isRunning = this.#runningHandlers > 0 && (capture.isFromError || !handlersAwaitResponses);
     // `connect-timeout` sets this member.
-    if (!isRunning && (req as { timedout?: unknown }).timedout !== true) return undefined;
-    const late = Promise.all([capture.released.promise, this.#gone.promise]).then(() => lateResponse(res));
-    return { ended: isRunning ? this.handlersEnded() : undefined, late };
+    const hasTimedOut = (req as { timedout?: unknown }).timedout === true;
+    if (!isRunning && !hasTimedOut) return undefined;
+    const isOfFastify = (capture.thrown as { code?: unknown } | undefined)?.code === "FST_ERR_HANDLER_TIMEOUT";
+    return {
+      isTimeout: hasTimedOut || isOfFastify || TIMEOUTS.includes(capture.status),
+      ended: isRunning ? this.handlersEnded() : undefined,
+      late: () => Promise.all([capture.released.promise, this.#gone.promise]).then(() => lateResponse(res)),
+    };
   }
 
   respond(response: WholeResponse): Promise<void> {

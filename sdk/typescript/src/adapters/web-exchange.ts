@@ -25,6 +25,7 @@ export interface WebFramework<Subject> {
   isKeptParsed?: boolean;
   /** Whether earlier middleware has answered without waiting for the application. */
   isAnswered?(): boolean;
+  authenticatedCaller?(): string | undefined;
 }
 
 export class WebExchange<Subject extends object> implements Exchange<Subject> {
@@ -54,6 +55,10 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
     this.isCallerGone();
     // The adapter may have failed itself, and not wait for the result.
     this.result.promise.catch(() => {});
+  }
+
+  authenticatedCaller(): string | undefined {
+    return this.#framework.authenticatedCaller?.();
   }
 
   isBodyConsumed(): boolean {

@@ -5,8 +5,9 @@ import type { Log } from "../log.js";
 import { base64, toBytes } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
 import type { Answer, Caller } from "./caller.js";
+import { type Ended, type Ending, endMessage, isUnsettled, readEnded } from "./ending.js";
 import { HoldfastError } from "./errors.js";
-import type { Checkpoint, Completed, EnvelopeInit, FencingToken, Held } from "./types.js";
+import type { Checkpoint, Completed, EnvelopeInit, FencingToken, Held, HomeEpoch, KeyState } from "./types.js";
 import * as wire from "./wire.js";
 
 const NO_OUTCOME = "an attempt has no outcome, so its key will be held unless a response follows";
@@ -108,25 +109,27 @@ export class Grant {
     const { message, epoch } = await this.#call("/v1/complete", members, { mayMove: true });
     const recorded = wire.oneOf(message.recorded, "answer", "repeated", "late");
     const expiresAt = wire.date(message.expires_at_unix_ms);
-    // Only its own region completes a `local` grant, which has epoch 0.
-    if (epoch && this.fencing.epoch > 0n && recorded !== "late") {
-      this.#caller.recent.keep(
-        { tenant: this.tenant, key: this.key, token: this.#token, ...members },
-        epoch,
-        expiresAt,
-      );
-    }
+    if (recorded !== "late") this.#keepForFailover("/v1/complete", members, epoch, expiresAt);
     return { recorded, expiresAt };
   }
 
   /** Gives the grant back: **nothing was executed**, and the next attempt may execute. */
-  release(): Promise<Held> {
-    return this.#release({});
+  async release(): Promise<Held> {
+    const result = wire.held((await this.#call("/v1/release", {}, { mayMove: true })).message, "released");
+    this.#afterRelease(result.held ? undefined : result.state);
+    return result;
   }
 
-  /** @internal Releases the key. The store replays `response` to this caller, and grants the key to any other. */
-  refuse(response: EnvelopeInit, caller: string): Promise<Held> {
-    return this.#release({ refusal: wire.envelopeMessage(response), caller });
+  /** @internal Reports how the attempt has ended, and returns what the store has decided. It is safe to repeat. */
+  async end(ending: Ending): Promise<Ended> {
+    const members = endMessage(ending);
+    const { message, epoch, sentAt } = await this.#call("/v1/end", members, { mayMove: true });
+    const ended = readEnded(message);
+    if (ended.outcome === "stored") this.#keepForFailover("/v1/end", members, epoch, ended.expiresAt);
+    if (isUnsettled(ended) && ending.leaseMs) this.#finishBy = sentAt + ending.leaseMs;
+    if (ended.outcome === "released") this.#afterRelease(undefined);
+    if (ended.outcome === "stale_token") this.#afterRelease(ended.state);
+    return ended;
   }
 
   /**
@@ -152,8 +155,8 @@ export class Grant {
   }
 
   /** @internal Logs, once, why the key is about to be held. */
-  warnIfHolds(cause: string | undefined): void {
-    if (!cause || !this.holds || this.#hasWarned) return;
+  warnOfHold(cause: string): void {
+    if (this.#hasWarned) return;
     this.#hasWarned = true;
     this.#log?.(NO_OUTCOME, { tenant: this.tenant, key: this.key, cause });
   }
@@ -163,12 +166,18 @@ export class Grant {
     return this.#caller.budget.tryResend(now());
   }
 
-  async #release(members: object): Promise<Held> {
-    const result = wire.held((await this.#call("/v1/release", members, { mayMove: true })).message, "released");
-    // A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
-    // completion the request has run, and a failover may bring its grant back.
-    if (result.held || result.state === "held") this.#onRelease?.();
-    return result;
+  #keepForFailover(path: string, members: object, epoch: HomeEpoch | undefined, expiresAt: Date): void {
+    // Only its own region completes a `local` grant, which has epoch 0.
+    if (!epoch || this.fencing.epoch === 0n) return;
+    const message = { tenant: this.tenant, key: this.key, token: this.#token, ...members };
+    this.#caller.recent.keep(path, message, epoch, expiresAt);
+  }
+
+  /** `stale` is the state of the key, if the grant could not be released. */
+  #afterRelease(stale: KeyState | undefined): void {
+    // A resent call is stale if a lost Reserve was granted in between. Other states do not count: after a completion the
+    // request has run, and a failover may bring its grant back.
+    if (!stale || stale === "held") this.#onRelease?.();
   }
 
   #call(path: string, members: object, { mayMove = false } = {}): Promise<Answer> {

@@ -12,15 +12,9 @@ import { within } from "../platform/timers.js";
 import { activeTraceparent } from "../platform/tracing.js";
 import type { SagaEnd } from "../saga/attempt.js";
 import { NotNow } from "../saga/signals.js";
+import { type Ending, typeOfError } from "./ending.js";
 import { type Grant, lateGrant } from "./grant.js";
-import {
-  causeOfError,
-  completePersistently,
-  ENVELOPE_REFUSED,
-  isEnvelopeRefused,
-  Keepalive,
-  WORK_LIMIT_MS,
-} from "./lease.js";
+import { ENVELOPE_REFUSED, isEnvelopeRefused, Keepalive, type LeaseOptions, WORK_LIMIT_MS } from "./lease.js";
 import { digestOfOmitted, OMITTED_HEADER } from "./omitted.js";
 import type { StoreClient } from "./store-client.js";
 import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
@@ -29,8 +23,8 @@ const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
 /** Completes a key without a result. Released clients know no other reason that fits. */
 export const UNAVAILABLE = encodeOutcome(200, "size-exceeded");
 const JOB_WAIT_MS = 10_000;
-/** How long the error of a job waits for the store to learn its type. */
-const CAUSE_LIMIT_MS = 5000;
+/** How long a job without a result waits for the store to learn how it has ended. */
+const END_LIMIT_MS = 5000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 const QUEUE_HEADER = "job-queue";
 
@@ -139,47 +133,63 @@ export async function execute(
   work: Work,
   added: HeaderLines = [],
 ): Promise<SagaRan> {
-  // If a release fails, the lease expires.
-  const release = () => grant.release().catch(() => {});
   if (!grant.tryStart()) {
-    await release();
+    // If the release fails, the lease expires.
+    await grant.release().catch(() => {});
     throw lateGrant();
   }
   const execution = new Execution(grant, client.log);
   const keepalive = new Keepalive(grant, options.workLimitMs ?? WORK_LIMIT_MS);
   const startedAt = performance.now();
-  try {
-    const { status, response } = await runInScope({ execution }, () => work(execution));
-    const complete = (envelope: Envelope) =>
-      completePersistently(
-        grant,
-        keepalive,
-        { ...envelope, headers: [...envelope.headers, ...added] },
-        options.retentionMs,
-      );
-    if (status !== "suspended") return await store(client, grant, response, complete);
-    await release();
-    return { status, response };
-  } catch (error) {
-    // The effect knows more about its key than the class of an error says. `transact` only forbids a release.
-    const mayFilter = !execution.chosen || execution.chosen.isFromReceipt;
-    const lapses = mayFilter && matches(client, options.lapseFor, error);
-    const hasStopped = lapses || (mayFilter && matches(client, options.releaseFor, error));
-    const isClean = !hasEndedInnerJob(Object(error), startedAt) && hasStopped && !lapses;
-    const statesNoEffect = error instanceof NotNow || (isClean && !execution.chosen);
-    if (statesNoEffect && trySpend(Object(error), startedAt)) execution.setDisposition("released");
-    const { disposition, graceMs } = execution.chosen ?? {};
-    const cause = error instanceof LeftToLapse ? undefined : causeOfError(error);
-    if (disposition === "released") await release();
-    else if (graceMs) await keepalive.stopAfter(graceMs, cause);
-    else if (error instanceof NotNow || execution.expectsRetry || hasStopped)
-      await keepalive.stopAndLapse(cause).catch(() => {});
-    else await within(CAUSE_LIMIT_MS, keepalive.stopAfter(0, cause));
-    throw error;
-  } finally {
+  const end = async (facts: Ending, lease?: LeaseOptions) => {
     execution.hasEnded = true;
-    keepalive.stop();
+    // If the store never gets the call, the lease expires.
+    const sending = keepalive.end({ ...facts, kind: options.kind }, lease).catch(() => keepalive.stop());
+    await within(END_LIMIT_MS, sending);
+  };
+  let result: SagaEnd;
+  try {
+    result = await runInScope({ execution }, () => work(execution));
+  } catch (error) {
+    const facts = factsOfError(client, execution, options, error, startedAt);
+    await end(facts, { graceMs: execution.chosen?.graceMs, hasStopped: !facts.mayContinue });
+    throw error;
   }
+  const { status, response } = result;
+  if (status === "suspended") {
+    await end({ disposition: "released" });
+    return { status, response };
+  }
+  const complete = (envelope: Envelope) =>
+    keepalive.complete({ ...envelope, headers: [...envelope.headers, ...added] }, options.retentionMs);
+  const ran = await store(client, grant, response, complete);
+  execution.hasEnded = true;
+  keepalive.stop();
+  return ran;
+}
+
+/** What the exception of a job says about its key. Sets the disposition `released` if it states that nothing was done. */
+function factsOfError(
+  client: StoreClient,
+  execution: Execution,
+  options: RunOptions,
+  error: unknown,
+  startedAt: number,
+): Ending {
+  // The effect knows more about its key than the class of an error says. `transact` only forbids a release.
+  const mayFilter = !execution.chosen || execution.chosen.isFromReceipt;
+  const lapses = mayFilter && matches(client, options.lapseFor, error);
+  const hasStopped = lapses || (mayFilter && matches(client, options.releaseFor, error));
+  const isClean = !hasEndedInnerJob(Object(error), startedAt) && hasStopped && !lapses;
+  const statesNoEffect = error instanceof NotNow || (isClean && !execution.chosen);
+  if (statesNoEffect && trySpend(Object(error), startedAt)) execution.setDisposition("released");
+  const { disposition, graceMs } = execution.chosen ?? {};
+  return {
+    // A job that has thrown has no response that could be stored.
+    disposition: disposition === "stored" ? undefined : disposition,
+    exception: error instanceof LeftToLapse ? undefined : typeOfError(error),
+    mayContinue: Boolean(graceMs) || !(error instanceof NotNow || execution.expectsRetry || hasStopped),
+  };
 }
 
 /**

@@ -2,9 +2,10 @@
 
 import { now } from "../platform/clock.js";
 import { after, sleep } from "../platform/timers.js";
+import { type Ended, type Ending, isUnsettled } from "./ending.js";
 import { HoldfastError, isAccessDenied } from "./errors.js";
 import type { Grant } from "./grant.js";
-import type { Completed, EnvelopeInit, Held } from "./types.js";
+import type { Completed, EnvelopeInit } from "./types.js";
 
 /** Default time for which the lease of an execution is extended. */
 export const WORK_LIMIT_MS = 300_000;
@@ -16,11 +17,16 @@ const LONG_COMPLETION_PAUSE_MS = 5000;
 const MIN_EXTEND_PAUSE_MS = 5;
 const MIN_LEASE_MS = 50;
 const MAX_LEASE_MS = 3_600_000;
-/**
- * Later attempts that fail are released, if they are flagged: a record keeps 64 attempts that lapsed and then refuses
- * further ones, and the earlier ones flag every later grant anyway.
- */
-const MAX_LAPSING_ATTEMPT = 32;
+
+/** What becomes of the lease if an End leaves the key without an outcome. Default: the lease runs out. */
+export interface LeaseOptions {
+  /** The lease lasts at least this long, within the work limit. */
+  graceMs?: number | undefined;
+  /** The work is known to be over, so the lease ends at once. */
+  hasStopped?: boolean | undefined;
+  /** The work is known to go on, so the extensions do too. */
+  keepsExtending?: boolean | undefined;
+}
 
 /** Extends the lease of a started grant until it is stopped. Work beyond the limit loses its key, like a dead process. */
 export class Keepalive {
@@ -30,6 +36,7 @@ export class Keepalive {
   #cancel: (() => void) | undefined;
   #isStopped = false;
   #extending: Promise<void> | undefined;
+  #endedExtensions = 0;
 
   constructor(grant: Grant, limitMs: number) {
     this.#grant = grant;
@@ -37,10 +44,30 @@ export class Keepalive {
     this.#schedule(this.#dueInMs());
   }
 
-  /** Continues the extensions for `limitMs` from now, also if they had ended. */
-  renew(limitMs: number): void {
-    this.until = now() + limitMs;
-    if (!this.#cancel && !this.#extending) this.#schedule(this.#dueInMs());
+  /** Repeats a completion for up to five minutes, with the lease kept alive. Throws the last error. */
+  complete(response: EnvelopeInit, retentionMs: number | undefined): Promise<Completed> {
+    return this.#persist(() => this.#grant.complete(response, { retentionMs }));
+  }
+
+  /** Like {@link complete}, for an End. It logs the warning for a key that will be held. */
+  async end(ending: Ending, { graceMs = 0, hasStopped, keepsExtending }: LeaseOptions = {}): Promise<Ended> {
+    const grant = this.#grant;
+    const graceEnd = Math.min(now() + graceMs, this.until);
+    const send = () => {
+      const leftMs = Math.max(hasStopped ? 0 : grant.remainingMs, graceEnd - now(), MIN_LEASE_MS);
+      return grant.end({ ...ending, leaseMs: Math.ceil(Math.min(leftMs, MAX_LEASE_MS)) });
+    };
+    const before = this.#endedExtensions;
+    const ended = await this.#persist(send);
+    // The work may still give the key its response, so a warning would be early.
+    if (keepsExtending && isUnsettled(ended)) return ended;
+    if (ended.outcome === "held" && ended.cause) grant.warnOfHold(ended.cause);
+    this.stop();
+    if (ended.outcome === "stored" || ended.outcome === "late") return ended;
+    // An extension that has arrived after the End has replaced the lease that the store had set.
+    await this.#extending;
+    if (this.#endedExtensions > before) await send().catch(() => {});
+    return ended;
   }
 
   stop(): void {
@@ -48,37 +75,42 @@ export class Keepalive {
     this.#cancel?.();
   }
 
-  /**
-   * Stops, and extends the lease once more, so that it lasts for `ms` even if the process ends. A cause is sent even if
-   * the lease is long enough. Never rejects.
-   */
-  async stopAfter(ms: number, cause?: string): Promise<void> {
+  /** Stops, and extends the lease once more, so that it lasts for `ms` even if the process ends. Never rejects. */
+  async stopAfter(ms: number): Promise<void> {
     const grant = this.#grant;
     this.stop();
-    grant.warnIfHolds(cause);
     // An extension in flight would shorten the lease again.
     await this.#extending;
     const leaseMs = Math.min(ms, this.until - now(), MAX_LEASE_MS);
-    while (grant.remainingMs > 0 && (cause || grant.remainingMs < leaseMs)) {
+    while (grant.remainingMs > 0 && grant.remainingMs < leaseMs) {
       try {
-        await grant.extend(Math.max(leaseMs, grant.remainingMs, MIN_LEASE_MS), cause);
+        await grant.extend(Math.max(leaseMs, MIN_LEASE_MS));
         return;
       } catch (error) {
-        if (!maySucceedLater(error) || grant.remainingMs >= leaseMs) return;
+        if (!maySucceedLater(error)) return;
         await sleep(this.#pauseMs());
       }
     }
   }
 
-  /** Stops, and cuts the lease to the shortest one, so that the attempt lapses at once. */
-  async stopAndLapse(cause: string | undefined): Promise<Held> {
-    this.stop();
-    this.#grant.warnIfHolds(cause);
-    if (!this.#grant.holds && this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT)
-      return this.#grant.release();
-    // An extension in flight would lengthen the lease again.
-    await this.#extending;
-    return this.#grant.extend(MIN_LEASE_MS, cause);
+  /** The extensions go on meanwhile, also if the work limit has passed. */
+  async #persist<Result>(call: () => Promise<Result>): Promise<Result> {
+    const [workEnd, giveUpAt] = [this.until, now() + COMPLETION_LIMIT_MS];
+    this.until = giveUpAt;
+    if (!this.#cancel && !this.#extending) this.#schedule(this.#dueInMs());
+    try {
+      for (;;) {
+        try {
+          return await call();
+        } catch (error) {
+          if (!maySucceedLater(error) || now() >= giveUpAt) throw error;
+          if (error instanceof HoldfastError && error.code === "overloaded") await sleep(error.retryAfterMs ?? 0);
+        }
+        await sleep(this.#grant.tryResend() ? COMPLETION_PAUSE_MS : LONG_COMPLETION_PAUSE_MS);
+      }
+    } finally {
+      this.until = workEnd;
+    }
   }
 
   /** A third of the lease passes before an extension, which leaves time for two more tries and a slow response. */
@@ -102,10 +134,10 @@ export class Keepalive {
 
   async #reportTimeout(): Promise<void> {
     const grant = this.#grant;
-    grant.warnIfHolds("timeout");
+    if (grant.holds) grant.warnOfHold("timeout");
     await (grant.remainingMs > 0 && grant.extend(Math.max(grant.remainingMs, MIN_LEASE_MS), "timeout").catch(() => {}));
     this.#extending = undefined;
-    // `renew` schedules nothing while a call is in flight.
+    // `#persist` schedules nothing while a call is in flight.
     if (now() < this.until) this.#schedule(this.#dueInMs());
   }
 
@@ -118,32 +150,8 @@ export class Keepalive {
       if (error instanceof HoldfastError && error.code === "client-closed") this.stop();
       this.#schedule(this.#pauseMs());
     }
+    this.#endedExtensions++;
     this.#extending = undefined;
-  }
-}
-
-/** The cause of an attempt that has thrown. It omits the message, which may have personal data. */
-export function causeOfError(error: unknown): string {
-  return `exception ${Object(error).constructor?.name || "Error"}`;
-}
-
-/** Repeats a completion for up to five minutes, with the lease kept alive. Throws the last error. */
-export async function completePersistently(
-  grant: Grant,
-  keepalive: Keepalive,
-  response: EnvelopeInit,
-  retentionMs: number | undefined,
-): Promise<Completed> {
-  keepalive.renew(COMPLETION_LIMIT_MS);
-  const until = now() + COMPLETION_LIMIT_MS;
-  for (;;) {
-    try {
-      return await grant.complete(response, { retentionMs });
-    } catch (error) {
-      if (!maySucceedLater(error) || now() >= until) throw error;
-      if (error instanceof HoldfastError && error.code === "overloaded") await sleep(error.retryAfterMs ?? 0);
-    }
-    await sleep(grant.tryResend() ? COMPLETION_PAUSE_MS : LONG_COMPLETION_PAUSE_MS);
   }
 }
 
@@ -157,6 +165,6 @@ function maySucceedLater(error: unknown): boolean {
   return error instanceof HoldfastError && (error.retryAfterMs !== undefined || isAccessDenied(error));
 }
 
-/** For callers that store the outcome alone in place of such an envelope, so that the application sees no error. */
+/** The warning for a response of which only the outcome is stored, because it exceeds a limit of a node. */
 export const ENVELOPE_REFUSED =
   "the store refuses a response, so retries will not get it: if it is too large, raise max_envelope_body_bytes on every node";

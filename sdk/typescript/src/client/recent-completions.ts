@@ -22,6 +22,7 @@ const BATCH = 32;
 type Epochs = Map<string, number>;
 
 interface Kept {
+  path: string;
   body: string;
   place: string;
   epoch: bigint;
@@ -45,12 +46,12 @@ export class RecentCompletions {
     this.#caller = caller;
   }
 
-  keep(message: wire.Message, { home, partition, epoch }: HomeEpoch, expiresAt: Date): void {
+  keep(path: string, message: wire.Message, { home, partition, epoch }: HomeEpoch, expiresAt: Date): void {
     if (this.#caller.settings.elsewhere.length === 0) return;
     // The key of an expired record may have been used again.
     const until = now() + Math.min(MAX_AGE_MS, expiresAt.getTime() - Date.now());
     const body = wire.toJson(message);
-    this.#queue.push({ body, place: `${home}/${partition}`, epoch, confirmedAt: now(), until, isSettled: false });
+    this.#queue.push({ path, body, place: `${home}/${partition}`, epoch, confirmedAt: now(), until, isSettled: false });
     this.#bytes += body.length;
     while (this.#queue.length > MAX_COMPLETIONS || this.#bytes > MAX_BYTES) {
       // Removing from the front moves the whole array, so several go at once.
@@ -87,7 +88,7 @@ export class RecentCompletions {
 
   async #repeat(node: Member, kept: Kept): Promise<void> {
     if (now() >= kept.until) return;
-    const call = { request: () => ({ path: "/v1/complete", body: JSON.parse(kept.body) }) };
+    const call = { request: () => ({ path: kept.path, body: JSON.parse(kept.body) }) };
     const result = await this.#caller.sendOnce(node, call, this.#caller.settings.attemptTimeoutMs);
     kept.isSettled =
       "status" in result || (result.retryAfterMs === undefined && !result.isForeign && !isAccessDenied(result));

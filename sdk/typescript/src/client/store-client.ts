@@ -60,7 +60,7 @@ export class StoreClient {
   constructor(options: ClientOptions) {
     this.#caller = new Caller(options);
     this.defaultTenant = options.defaultTenant ?? "default";
-    this.#withdrawals = new Withdrawals(this.#caller, (tenant, key) => this.lookup(tenant, key));
+    this.#withdrawals = new Withdrawals(this.#caller);
     this.#clientVersion = options.clientVersion;
     this.log = guardedLog(options.log);
   }
@@ -259,7 +259,7 @@ export class StoreClient {
       endpoint,
       fingerprint: digest && hex(digest),
       request: described && wire.requestMessage(described),
-      caller: reserve.caller,
+      sender: reserve.sender && wire.senderMessage(reserve.sender),
       shared: reserve.shared || undefined,
       repeatable: reserve.repeatable || undefined,
       correlation_id: reserve.correlationId?.slice(0, MAX_ID_LENGTH) || undefined,

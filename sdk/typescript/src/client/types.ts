@@ -78,6 +78,14 @@ export interface DescribedRequest {
   partial?: boolean | undefined;
 }
 
+/** @internal What a request shows of its sender. Digests are in hex. */
+export interface Sender {
+  host: string;
+  fields: [name: string, digest: string][];
+  caller?: string | undefined;
+  jointDigest?: string | undefined;
+}
+
 /** A request to reserve a key. It has either the `request` itself or a `digest` of it, of 1 to 64 bytes. */
 export type Reserve = ({ request: DescribedRequest; digest?: never } | { digest: Uint8Array; request?: never }) & {
   tenant: string;
@@ -92,8 +100,8 @@ export type Reserve = ({ request: DescribedRequest; digest?: never } | { digest:
   repeatable?: boolean | undefined;
   /** The id under which the service logs the work. If the key is held, an operator sees its first 128 characters. */
   correlationId?: string | undefined;
-  /** @internal The digest of the caller in hex. Unless `shared`, the key then belongs to that caller. */
-  caller?: string | undefined;
+  /** @internal Unless `shared`, the key belongs to this caller. */
+  sender?: Sender | undefined;
   /** @internal */
   shared?: boolean | undefined;
   /** @internal Set if a queue or a sender delivers the work again after a refusal. */
@@ -133,7 +141,13 @@ export interface Limited {
 /** An outcome that neither permits an execution nor has its response. */
 export type Denial =
   | { outcome: "mismatch" }
-  | { outcome: "other_caller" }
+  | {
+      outcome: "other_caller";
+      /** For the log of the service, and never for its caller: what differs, and how to mend that. */
+      advice?: string;
+      /** @internal The store cannot tell yet, and needs one digest of these fields. */
+      digestFields?: string[];
+    }
   | { outcome: "in_progress"; retryAfterMs: number }
   | { outcome: "outcome_unknown"; attempt: number; checkpoint: Checkpoint | undefined }
   | { outcome: "in_doubt"; retryAfterMs: number }

@@ -21,6 +21,7 @@ import {
   type KeySummary,
   type Limited,
   type Replay,
+  type Sender,
 } from "./types.js";
 
 export type Message = Record<string, unknown>;
@@ -81,12 +82,15 @@ export function parseEpoch(header: string | undefined): HomeEpoch | undefined {
 export function replayOrDenial(message: Message): Replay | Denial {
   const { outcome } = message;
   switch (outcome) {
-    case "replay": {
-      const times = { completedAt: date(message.completed_at_unix_ms), expiresAt: date(message.expires_at_unix_ms) };
-      return { outcome, envelope: envelope(message.envelope), fencing: fencing(message), ...times };
-    }
-    case "mismatch":
+    case "replay":
+      return replay(message);
     case "other_caller":
+      return {
+        outcome,
+        ...(message.advice ? { advice: text(message.advice) } : {}),
+        ...(message.digest_fields ? { digestFields: list(message.digest_fields, text) } : {}),
+      };
+    case "mismatch":
     case "expired":
       return { outcome };
     case "in_progress":
@@ -99,6 +103,11 @@ export function replayOrDenial(message: Message): Replay | Denial {
     default:
       return limited(message);
   }
+}
+
+export function replay(message: Message): Replay {
+  const times = { completedAt: date(message.completed_at_unix_ms), expiresAt: date(message.expires_at_unix_ms) };
+  return { outcome: "replay", envelope: envelope(message.envelope), fencing: fencing(message), ...times };
 }
 
 export function limited(message: Message): Limited {
@@ -201,9 +210,13 @@ export function requestMessage({ method, path, headers, body, partial }: Describ
   };
 }
 
+export function senderMessage({ host, fields, caller, jointDigest }: Sender): Message {
+  return { host: host || undefined, fields: fields.length > 0 ? fields : undefined, caller, joint_digest: jointDigest };
+}
+
 /** A long body is inserted afterwards: base64 needs no escapes, and `JSON.stringify` would scan and copy it. */
 export function toJson(call: Message): string {
-  const name = call.request ? "request" : "envelope";
+  const name = call.request ? "request" : call.response ? "response" : "envelope";
   const holder = call[name] as { body_base64: string } | undefined;
   if (!holder || holder.body_base64.length < LONG_BODY) return JSON.stringify(call);
   // Within a text, these quotes would be escaped.

@@ -7,9 +7,7 @@
 import { now } from "../platform/clock.js";
 import type { Call, Caller } from "./caller.js";
 import { HoldfastError, isAccessDenied } from "./errors.js";
-import { Grant } from "./grant.js";
 import { rounds } from "./rounds.js";
-import type { KeyRecord } from "./types.js";
 
 /** As many as a client can have in flight. */
 const MAX_RESERVES = 16_384;
@@ -21,10 +19,9 @@ const CHECKS = 5;
 const MAX_BATCH = 128;
 
 export type KeyCall = Call & Required<Pick<Call, "route">>;
-type Lookup = (tenant: string, key: string) => Promise<KeyRecord | undefined>;
 
 interface Failed {
-  reserve: KeyCall;
+  call: Call;
   size: number;
   until: number;
   checksLeft: number;
@@ -32,7 +29,6 @@ interface Failed {
 
 export class Withdrawals {
   readonly #caller: Caller;
-  readonly #lookup: Lookup;
   readonly #queue = new Set<Failed>();
   #bytes = 0;
   readonly #wake = rounds(
@@ -40,19 +36,19 @@ export class Withdrawals {
     () => this.#round(),
   );
 
-  constructor(caller: Caller, lookup: Lookup) {
+  constructor(caller: Caller) {
     this.#caller = caller;
-    this.#lookup = lookup;
   }
 
   /** Takes a call that has ended, and whose request is not executed. */
-  add(reserve: KeyCall): void {
-    const size = JSON.stringify(reserve.request(0, undefined)).length;
+  add({ route, request, isLocal = false }: KeyCall): void {
+    const withdraw = { ...request(0, undefined), path: "/v1/withdraw" };
+    const size = JSON.stringify(withdraw).length;
     // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
     if (this.#queue.size < MAX_RESERVES && this.#bytes + size <= MAX_BYTES) {
-      const resend = { ...reserve, waitMs: 0, isNewRequest: false, failing: undefined };
+      const call = { route, request: () => withdraw, isLocal, mayMove: true };
       this.#bytes += size;
-      this.#queue.add({ reserve: resend, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
+      this.#queue.add({ call, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
     }
     this.#wake();
   }
@@ -69,7 +65,8 @@ export class Withdrawals {
   /** Returns false if the store has failed. */
   async #checkAndRequeue(failed: Failed): Promise<boolean> {
     try {
-      await this.#check(failed);
+      const { message } = await this.#caller.call(failed.call);
+      failed.checksLeft = message.completed === true ? 0 : failed.checksLeft - 1;
     } catch (error) {
       if (error instanceof HoldfastError && (error.retryAfterMs !== undefined || isAccessDenied(error))) return false;
       failed.checksLeft = 0;
@@ -81,16 +78,5 @@ export class Withdrawals {
       }
     }
     return true;
-  }
-
-  async #check(failed: Failed): Promise<void> {
-    const { route } = failed.reserve;
-    // Without the lookup, the resend would make a grant where there is none.
-    const record = await this.#lookup(route.tenant, route.key);
-    if (record?.state === "held") {
-      const answer = await this.#caller.call(failed.reserve);
-      if (answer.message.outcome === "granted") await new Grant(this.#caller, route, answer).release();
-    }
-    failed.checksLeft = record?.state === "completed" ? 0 : failed.checksLeft - 1;
   }
 }

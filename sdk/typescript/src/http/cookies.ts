@@ -2,8 +2,8 @@
 // other readers of an envelope drop and the store hides from operators.
 
 import type { HeaderLines } from "../client/types.js";
-import { hex } from "../platform/bytes.js";
-import { sha256 } from "../platform/sha256.js";
+import { fromLatin1 } from "../platform/bytes.js";
+import { sha256Hex } from "../platform/sha256.js";
 import { valuesOf } from "./headers.js";
 
 /** Request headers that usually identify a caller. */
@@ -11,17 +11,24 @@ const CREDENTIALS = ["authorization", "cookie", "x-api-key", "api-key"];
 const COOKIE = "holdfast-cookie";
 const OWNER = "holdfast-cookie-owner";
 
-/** The lines of an envelope for the cookies of a response. */
-export function storedCookies(response: HeaderLines, key: string, request: HeaderLines): HeaderLines {
+/** The lines of an envelope for the cookies of a response. `caller` is the id of an authenticated one. */
+export function storedCookies(response: HeaderLines, key: string, request: HeaderLines, caller?: string): HeaderLines {
   const lines: HeaderLines = valuesOf(response, "set-cookie").map((value) => [COOKIE, value]);
-  return lines.length > 0 ? [[OWNER, ownerOf(key, request)], ...lines] : [];
+  return lines.length > 0 ? [[OWNER, ownerOf(key, request, caller)], ...lines] : [];
 }
 
 /** The cookies of an envelope; `undefined` if this request may not have them. */
-export function replayedCookies(stored: HeaderLines, key: string, request: HeaderLines): HeaderLines | undefined {
+export function replayedCookies(
+  stored: HeaderLines,
+  key: string,
+  request: HeaderLines,
+  caller?: string,
+): HeaderLines | undefined {
   const [owner] = valuesOf(stored, OWNER);
   if (owner === undefined) return [];
-  return owner === ownerOf(key, request) ? valuesOf(stored, COOKIE).map((value) => ["set-cookie", value]) : undefined;
+  // The first request may have had no named caller.
+  const isOwner = owner === ownerOf(key, request, caller) || owner === ownerOf(key, request, undefined);
+  return isOwner ? valuesOf(stored, COOKIE).map((value) => ["set-cookie", value]) : undefined;
 }
 
 /** Omits the cookies of earlier middleware, which sets them again for a replay. */
@@ -29,8 +36,9 @@ export function withoutCookies(headers: HeaderLines, earlier: readonly string[])
   return headers.filter(([name, value]) => name !== "set-cookie" || !earlier.includes(value));
 }
 
-/** Identifies the caller: by the scope in its key, or else by its credentials. */
-function ownerOf(key: string, request: HeaderLines): string {
-  const values = key.startsWith("hf1.@") ? [] : CREDENTIALS.map((name) => valuesOf(request, name).join("; "));
-  return hex(sha256(Uint8Array.from([key, ...values].join("\n"), (character) => character.charCodeAt(0))));
+/** Identifies the caller: by the scope in its key, by its id, or else by its credentials. */
+function ownerOf(key: string, request: HeaderLines, caller: string | undefined): string {
+  if (key.startsWith("hf1.@")) return sha256Hex(key);
+  if (caller) return sha256Hex(`${key}\ncaller\n${caller}`);
+  return sha256Hex(fromLatin1([key, ...CREDENTIALS.map((name) => valuesOf(request, name).join("; "))].join("\n")));
 }

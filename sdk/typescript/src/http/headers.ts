@@ -1,9 +1,9 @@
 // What the protocol reads from requests and adds to responses. Names of header lines are in lower case throughout.
 
 import type { HeaderLines } from "../client/types.js";
-import { fromUtf8, hex } from "../platform/bytes.js";
+import { fromLatin1, fromUtf8, hex } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
-import { kindOfHeader } from "./caller.js";
+import { isSecretHeader } from "./sender.js";
 
 /** Headers that belong to one connection, moment, caller or trace. */
 const NEVER_STORED = new Set(
@@ -13,8 +13,9 @@ const NEVER_STORED = new Set(
   x-cloud-trace-context x-correlation-id x-request-id`.split(/\s+/),
 );
 const OWN_PREFIX = /^(holdfast|idempotency|idempotent|repeatability)-/;
+const GRPC_WEB_TYPE = /^application\/grpc-web(-text)?[ \t]*($|[+;])/i;
 const SIGNATURE = /(^|[-_])(signature|sig|hmac)($|[-_])/;
-/** Limits of a node for the headers of a request: lines, bytes of a name, bytes of all names and values. */
+/** Limits of a node for the headers of a message: lines, bytes of a name, bytes of all names and values. */
 const MAX_LINES = 128;
 const MAX_NAME_BYTES = 256;
 const MAX_BYTES = 32 * 1024;
@@ -29,7 +30,21 @@ export type Unavailable = "size-exceeded" | "streaming";
 export type Marks = Record<string, string | undefined>;
 
 export function isNeverStored(name: string): boolean {
-  return NEVER_STORED.has(name) || OWN_PREFIX.test(name);
+  return NEVER_STORED.has(name) || isOwnHeader(name);
+}
+
+/** Whether a header belongs to the protocol. */
+export function isOwnHeader(name: string): boolean {
+  return OWN_PREFIX.test(name);
+}
+
+/** Whether a response is that of a gRPC-Web call, whose own status is in its headers or its body. */
+export function isGrpcWeb({ status, headers }: { status: number; headers: HeaderLines }): boolean {
+  return status === 200 && hasGrpcWebType(headers);
+}
+
+export function hasGrpcWebType(headers: HeaderLines): boolean {
+  return GRPC_WEB_TYPE.test(valuesOf(headers, "content-type")[0] ?? "");
 }
 
 /** Whether a text is a token of RFC 9110, as the name of a header is. */
@@ -51,7 +66,7 @@ export function correlationIdOf(headers: HeaderLines): string | undefined {
 /** The value of a header that was sent once and is UTF-8; otherwise the empty text. */
 export function singleValueOf(headers: HeaderLines, name: string): string {
   const [value = "", ...more] = valuesOf(headers, name);
-  const text = fromUtf8(Uint8Array.from(value, (character) => character.charCodeAt(0)));
+  const text = fromUtf8(fromLatin1(value));
   return more.length === 0 && !text.includes("\ufffd") ? text : "";
 }
 
@@ -87,22 +102,32 @@ export function describedHeaders(
   headers: HeaderLines,
   compared: readonly string[] | undefined,
 ): HeaderLines | undefined {
-  const isWithheld = (name: string) => kindOfHeader(name) === "secret" && compared?.includes(name) === false;
+  const isWithheld = (name: string) => isSecretHeader(name) && compared?.includes(name) === false;
   return withinLimits(headers.filter(([name]) => !isNeverStored(name) && !isWithheld(name)));
 }
 
 /** The headers that the receiver of a webhook needs; `undefined` if they exceed the limits of a node. */
 export function keptHeaders(headers: HeaderLines, host: string, idHeaders: readonly string[]): HeaderLines | undefined {
-  const isKept = (name: string) => (kindOfHeader(name) === "secret" ? SIGNATURE.test(name) : !isNeverStored(name));
+  const isKept = (name: string) => (isSecretHeader(name) ? SIGNATURE.test(name) : !isNeverStored(name));
   const lines = headers.filter(([name]) => name !== "host" && (idHeaders.includes(name) || isKept(name)));
   return withinLimits(host ? [["host", host], ...lines] : lines);
 }
 
+/** Leaves out the lines that exceed the limits of a node. */
+export function fittingLines(lines: HeaderLines): HeaderLines {
+  const fitting: HeaderLines = [];
+  let bytes = 0;
+  for (const [name, value] of lines) {
+    const size = name.length + value.length;
+    if (fitting.length === MAX_LINES || name.length > MAX_NAME_BYTES || bytes + size > MAX_BYTES) continue;
+    fitting.push([name, value]);
+    bytes += size;
+  }
+  return fitting;
+}
+
 function withinLimits(lines: HeaderLines): HeaderLines | undefined {
-  const bytes = lines.reduce((sum, [name, value]) => sum + name.length + value.length, 0);
-  const fits =
-    lines.length <= MAX_LINES && bytes <= MAX_BYTES && lines.every(([name]) => name.length <= MAX_NAME_BYTES);
-  return fits ? lines : undefined;
+  return fittingLines(lines).length === lines.length ? lines : undefined;
 }
 
 /** What a response of the application says about its key. */

@@ -23,10 +23,10 @@ const CHOICES = {
 const FLAGS = ["repeatable", "sharedKeys"];
 
 const SEVERITIES = {
-  critical: { fail: "closed", onLapse: "hold", holdByDefault: false, retentionMs: 7 * 24 * HOUR_MS },
-  high: { fail: "closed", onLapse: "hold", holdByDefault: true, retentionMs: 3 * 24 * HOUR_MS },
-  medium: { fail: "open", onLapse: "regrant", holdByDefault: false, retentionMs: 24 * HOUR_MS },
-  low: { fail: "open", onLapse: "regrant", holdByDefault: false, retentionMs: HOUR_MS },
+  critical: { fail: "closed", retentionMs: 7 * 24 * HOUR_MS },
+  high: { fail: "closed", retentionMs: 3 * 24 * HOUR_MS },
+  medium: { fail: "open", retentionMs: 24 * HOUR_MS },
+  low: { fail: "open", retentionMs: HOUR_MS },
 } as const;
 
 /** Headers that hand out a credential. Whoever may look up keys could act as the caller with one. */
@@ -40,7 +40,7 @@ export type Disposition = "stored" | "released" | "lapses";
 
 /** Overrides of the store's contract. Numbers outside their bounds are clamped. */
 export interface RuleOptions {
-  /** The defaults of `fail` and `onLapse` for an endpoint whose contract was never fetched. Default: `high`. */
+  /** The default of `fail` for an endpoint whose contract was never fetched. Default: `high`. */
   severity?: Contract["severity"] | undefined;
   /** Which requests are protected, and whether one without a key is refused. */
   stage?: Contract["stage"] | undefined;
@@ -48,14 +48,14 @@ export interface RuleOptions {
   profile?: "default" | "ietf" | "stripe" | "oasis" | undefined;
   /** Whether a request is executed unprotected while the store is unavailable. Never at the stage `strict`. */
   fail?: Contract["fail"] | undefined;
-  /** What the store's policy does with a key whose lease expired. */
+  /** @deprecated It has no effect: the store applies the policy of the key. */
   onLapse?: Contract["onLapse"] | undefined;
   /**
    * The work is safe to repeat: after a failure or a crash the retry runs, flagged. A policy with the severity
    * `critical` or with `on_lapse = "hold"` overrules it. Default: the failure is stored, or the key is held.
    */
   repeatable?: boolean | undefined;
-  /** All callers are one. Default: a key without a scope belongs to the credentials and host name that first used it. */
+  /** All callers are one. Default: a key without a scope belongs to the caller and host name that first used it. */
   sharedKeys?: boolean | undefined;
   /** What follows a 5xx, a 408 or most 4xx of a webhook. `release` says that nothing was executed. */
   onFailure?: "release" | "lapse" | undefined;
@@ -71,7 +71,7 @@ export interface RuleOptions {
   workLimitMs?: number | undefined;
   /** How long the key of an execution is kept that a stop did not wait for. Default: the work limit. */
   workAfterStopMs?: number | undefined;
-  /** The statuses that are stored. */
+  /** The statuses that are stored. Default: those of the policy. */
   statuses?: readonly number[] | undefined;
   /** The response headers that are stored, besides `Content-Type` and `Content-Encoding`. Default: `*`. */
   headers?: readonly string[] | undefined;
@@ -86,8 +86,6 @@ type Optional = "leaseMs" | "retentionMs" | "statuses" | "onFailure";
 
 export type Rules = Resolved<Omit<RuleOptions, "severity" | "onLapse" | Optional>> &
   Pick<RuleOptions, Optional> & {
-    /** `default`: keys are held because nothing else was chosen, so a failure is stored. */
-    lapseMode: "regrant" | "default" | "hold";
     webhook: "signed" | "unverified" | undefined;
     /** The greatest age of a request that says when it was first sent (OASIS). */
     windowMs: number;
@@ -124,12 +122,10 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
   const retentionMs = clamp(options.retentionMs, 1000, 400 * 24 * HOUR_MS);
   const workLimitMs = options.workLimitMs ?? WORK_LIMIT_MS;
   const { repeatable = false, sharedKeys = false } = options;
-  const byDefault = repeatable ? "regrant" : "default";
   return {
     stage,
     profile: options.profile ?? "default",
     fail: stage === "strict" ? "closed" : (options.fail ?? policy.fail),
-    lapseMode: options.onLapse ?? (policy.holdByDefault ? byDefault : policy.onLapse),
     repeatable,
     sharedKeys,
     onFailure: options.onFailure,
@@ -141,7 +137,7 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
     waitMs: clamp(options.waitMs, 0, 60_000) ?? 10_000,
     workLimitMs,
     workAfterStopMs: options.workAfterStopMs ?? workLimitMs,
-    statuses: options.statuses ?? contract?.statuses,
+    statuses: options.statuses,
     headers: options.headers?.map((name) => name.toLowerCase()) ?? contract?.headers ?? [ALL_HEADERS],
     maxRequestBytes: clamp(options.maxRequestBytes, 0, MAX_BODY_BYTES) ?? DEFAULT_BODY_BYTES,
     maxResponseBytes:
@@ -153,7 +149,11 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
 
 /** Whether the rules select a response header. A credential, such as `Set-Cookie`, is selected only by its name. */
 export function selectsHeader({ headers }: Rules, name: string): boolean {
-  return headers.includes(name) || (headers.includes(ALL_HEADERS) && !CREDENTIAL.test(name));
+  return headers.includes(name) || (headers.includes(ALL_HEADERS) && !isCredential(name));
+}
+
+export function isCredential(responseHeader: string): boolean {
+  return CREDENTIAL.test(responseHeader);
 }
 
 function clamp(value: number | undefined, least: number, most: number): number | undefined {

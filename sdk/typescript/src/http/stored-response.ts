@@ -4,17 +4,27 @@
 import type { Envelope, EnvelopeInit, HeaderLines } from "../client/types.js";
 import { headerLines } from "../client/wire.js";
 import { EMPTY, toBytes } from "../platform/bytes.js";
-import { GRPC_HEADERS, isGrpcWeb } from "./grpc-web.js";
-import { isHeaderName, isNeverStored, type Unavailable, valuesOf } from "./headers.js";
+import {
+  fittingLines,
+  isGrpcWeb,
+  isHeaderName,
+  isNeverStored,
+  isOwnHeader,
+  type Unavailable,
+  valuesOf,
+} from "./headers.js";
 import type { Refusal } from "./refusals.js";
-import { type Rules, selectsHeader } from "./rules.js";
+import { isCredential, type Rules, selectsHeader } from "./rules.js";
 
 const TRAILER_PREFIX = "holdfast-trailer-";
 const UNAVAILABLE = "holdfast-replay-unavailable";
 const SHA256 = "holdfast-body-sha256";
 const WITHHELD = "holdfast-withheld";
 const OUTCOME = "holdfast-outcome";
-const REQUEST_SHA256 = "holdfast-request-sha256";
+/** Has the digest of the whole body of a request, of which the store has compared only the beginning. */
+export const REQUEST_SHA256 = "holdfast-request-sha256";
+/** A replay of gRPC-Web cannot be decoded without these. */
+const GRPC_HEADERS = ["grpc-status", "grpc-message", "grpc-status-details-bin", "grpc-encoding"];
 
 /** A response that is completely in memory. */
 export interface WholeResponse extends Envelope {
@@ -30,6 +40,12 @@ export function encodeResponse({ status, headers, body, trailers = [] }: WholeRe
   return { status, headers: [...headers.filter(isKept), ...kept], body };
 }
 
+/** The headers of a response that the store may read, and that are not among the `stored` ones. */
+export function otherHeadersOf(headers: HeaderLines, stored: HeaderLines): HeaderLines {
+  const isSent = (name: string) => !isCredential(name) && !isOwnHeader(name) && name !== "set-cookie2";
+  return fittingLines(headers.filter(([name]) => isSent(name) && !stored.some(([other]) => other === name)));
+}
+
 /** Encodes the outcome of a response whose body is not stored. `sha256` is its digest, if all of it was read. */
 export function encodeOutcome(status: number, reason: Unavailable, sha256?: string): Envelope {
   const headers: HeaderLines = [[UNAVAILABLE, reason]];
@@ -41,14 +57,7 @@ export function encodeOutcome(status: number, reason: Unavailable, sha256?: stri
 export interface Annotations {
   /** The response is a failure, after which the work may have happened. */
   isOutcomeUnknown: boolean;
-  /** The digest of the whole body of a request, of which the store has compared only the beginning. */
   requestSha256: string | undefined;
-}
-
-export function annotate(envelope: Envelope, { isOutcomeUnknown, requestSha256 }: Annotations): Envelope {
-  if (isOutcomeUnknown) envelope.headers.push([OUTCOME, "unknown"]);
-  if (requestSha256) envelope.headers.push([REQUEST_SHA256, requestSha256]);
-  return envelope;
 }
 
 export function annotationsOf({ headers }: Envelope): Annotations {

@@ -12,7 +12,6 @@ const SENDERS = ["stripe", "github", "standard"] as const;
 const TOLERANCE_S = 300;
 /** Longer than any of the senders delivers an event again. */
 const RETENTION_MS = 31 * 24 * 3_600_000;
-const SUCCESSES = Array.from({ length: 100 }, (_, index) => 200 + index);
 
 /** Who signs the deliveries of a webhook. */
 export interface WebhookOptions {
@@ -73,10 +72,9 @@ export function standardPrefix(headers: HeaderLines): "webhook" | "svix" {
   return singleValueOf(headers, "webhook-signature") ? "webhook" : "svix";
 }
 
-/** A sender retries whatever is no success, so nothing else is stored. */
 export function withWebhookDefaults(options: RuleOptions): RuleOptions {
-  const { statuses = SUCCESSES, retentionMs = RETENTION_MS, maxRequestBytes = MAX_BODY_BYTES } = options;
-  return { ...options, statuses, retentionMs, maxRequestBytes };
+  const { retentionMs = RETENTION_MS, maxRequestBytes = MAX_BODY_BYTES } = options;
+  return { ...options, retentionMs, maxRequestBytes };
 }
 
 /** The signatures of a delivery, and what is signed before its body. GitHub signs no time. */

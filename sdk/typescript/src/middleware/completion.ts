@@ -1,50 +1,54 @@
-// Finishes an execution: stores its response or outcome, releases the key or lets the lease expire, and answers the
-// caller.
+// Finishes an execution: reports to the store how it has ended, and answers the caller with what the store has decided.
 
+import { type Ended, type Ending, isUnsettled } from "../client/ending.js";
 import type { Grant } from "../client/grant.js";
 import { isSpent } from "../client/job.js";
-import {
-  causeOfError,
-  completePersistently,
-  ENVELOPE_REFUSED,
-  isEnvelopeRefused,
-  type Keepalive,
-} from "../client/lease.js";
-import type { Envelope, Held, Replay, Reserve } from "../client/types.js";
+import { ENVELOPE_REFUSED, type Keepalive, type LeaseOptions } from "../client/lease.js";
+import type { Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
-import { storedCookies } from "../http/cookies.js";
-import { type Ending, isFailure } from "../http/ending.js";
-import { type CallStatus, isGrpcWeb, statusInBody, statusInHeaders } from "../http/grpc-web.js";
-import { type Unavailable, valuesOf, withMarks } from "../http/headers.js";
+import { type MarkFacts, type Unavailable, valuesOf, withMarks } from "../http/headers.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
 import { selectsHeader } from "../http/rules.js";
-import { annotate, encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
+import { REQUEST_SHA256, toEnvelope, type WholeResponse } from "../http/stored-response.js";
 import { EMPTY, hex } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
-import { createSha256, sha256 } from "../platform/sha256.js";
+import { createSha256, sha256Hex } from "../platform/sha256.js";
 import { within } from "../platform/timers.js";
 import { NotNow } from "../saga/signals.js";
-import { type BufferedResponse, bufferResponse } from "./buffering.js";
+import { bufferResponse } from "./buffering.js";
 import type { BodyEnd, HeldResponse, RunningWork, Upload } from "./exchange.js";
-import { type Circumstances, hasDied, type Judged, judge, judgeBrokenUpload, judgeException } from "./judgement.js";
+import {
+  factsOfCause,
+  factsOfException,
+  factsOfHead,
+  factsOfResponse,
+  hasDied,
+  isSuccess,
+  statementsOf,
+} from "./facts.js";
 import type { Verdict } from "./options.js";
-import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 
 const PAGE_HEADERS = ["x-frame-options", "content-security-policy"];
-/** What timeout middleware answers. */
-const TIMEOUTS = [408, 503, 504];
 const UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers";
 const LATE_COOKIE =
   "a replay may lack a cookie that earlier middleware set after the response was stored: if retries need it, " +
   "mount that middleware after this one, and add set-cookie to the stored headers. " +
   `If the scope came from that middleware, a new scope ${CHANGES_KEYS}`;
 
-/** What became of the report of an outcome. */
-type Recorded =
-  | { status: "executed"; expiresAt: Date; unavailable: Unavailable | undefined }
-  | { status: "replayed"; replay: Replay }
-  | { status: "unrecorded"; error?: unknown };
+/** The answer of the store, or why there is none. */
+type Recorded = Ended | { outcome: "unrecorded"; error?: unknown };
+
+/** The `Idempotency-Status` after each answer. A caller that gets the first response in place of its own has `replayed`. */
+export const STATUS_AFTER: Record<Recorded["outcome"], MarkFacts["status"]> = {
+  stored: "executed",
+  released: "released",
+  held: "unknown",
+  lapses: "unknown",
+  stale_token: "unknown",
+  late: "unrecorded",
+  unrecorded: "unrecorded",
+};
 
 /** An execution that has begun. */
 export interface Started {
@@ -64,10 +68,8 @@ export class Completion {
   readonly #keepalive: Keepalive;
   readonly #execution: Execution;
   readonly #upload: Upload | undefined;
-  readonly #circumstances: Circumstances;
   /** The memory of the buffered response. */
   readonly #share = { bytes: 0 };
-  #body: Promise<BufferedResponse> | undefined;
   #hasDied = false;
   #keeping: Promise<unknown> | undefined;
   readonly #startedAt = performance.now();
@@ -79,43 +81,18 @@ export class Completion {
     this.#keepalive = keepalive;
     this.#execution = execution;
     this.#upload = upload;
-    this.#circumstances = { rules: context.rules, hasCredentials: context.hasCredentials, execution };
   }
 
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
   async finish(response: HeldResponse | undefined): Promise<void> {
-    const { exchange, shared } = this.#context;
-    const thrown = response ? response.thrown : exchange.exception;
+    const thrown = response ? response.thrown : this.#context.exchange.exception;
     const status = response?.status ?? 500;
     if (status >= 400 && this.#isOwnNotNow(thrown)) {
       // An error handler may have chosen another status for the exception.
       if (status === 500) return this.#answerNotNow(thrown);
       this.#execution.setDisposition("released");
     }
-    if (!response) return this.#endWithoutResponse();
-    const isBroken = this.#answersBrokenBody(response.status);
-    const chosen = isBroken && this.#execution.chosen?.isImplied ? undefined : this.#execution.chosen;
-    const call = !chosen && isGrpcWeb(response) ? await this.#statusOfCall(response) : undefined;
-    const died = !chosen && hasDied(response);
-    const ending =
-      chosen?.disposition ?? (isBroken && !died ? judgeBrokenUpload(this.#context.rules) : this.#judge(response, call));
-    if (died) this.#report("died");
-    const isUndecided = !chosen || (this.#execution.saga === "running" && ending === "lapses" && !chosen.graceMs);
-    const mayBeTimeout = isUndecided && (isFailure(response.status) || ending === "failed");
-    const work = mayBeTimeout ? await exchange.runningWork?.() : undefined;
-    if (!work && (ending === "stored" || ending === "stored_failure")) return this.#store(response, ending);
-    if (!work && ending === "refused") return this.#refuse(response);
-    shared.responses.free(this.#share);
-    if (work) return this.#follow(response, work, ending);
-    if (ending === "lapses") return this.#lapse(response);
-    const redirecting = within(shared.recordLimitMs, storeRedirect(this.#context, this.#reserve, response));
-    // Both end before the response leaves, so that an immediate retry finds them done.
-    const [verdict] = await Promise.all([
-      this.#release(ending === "failed" && this.#causeOf(response)),
-      redirecting.catch(() => {}),
-    ]);
-    this.#report(verdict);
-    this.#context.detach(response.forward(this.#context.marks({ status: verdict })));
+    return response ? this.#endWithResponse(response) : this.#endWithoutResponse();
   }
 
   /** That of an inner job says nothing about what the handler has done, and a disposition of the handler says more. */
@@ -126,81 +103,97 @@ export class Completion {
   }
 
   async #answerNotNow({ retryAfterMs }: NotNow): Promise<void> {
-    const status = await this.#release(false);
-    this.#report(status);
+    const recording = this.#end({ disposition: "released" });
+    const status = STATUS_AFTER[(await this.#inTime(recording)).outcome];
     const retryAfter = `${Math.max(Math.ceil(retryAfterMs / 1000), 0)}`;
     const headers = withMarks([["retry-after", retryAfter]], this.#context.marks({ status }));
     this.#context.detach(this.#context.exchange.respond({ status: 503, headers, body: EMPTY }));
+    this.#reportRecord(await recording, status);
   }
 
-  #judge(response: Judged, call: CallStatus | undefined): Ending {
-    return this.#answersBrokenBody(response.status) ? "lapses" : judge(response, this.#circumstances, call);
+  /** A problem stands for the response that the framework will make of the exception. */
+  async #endWithoutResponse(): Promise<void> {
+    const { exchange } = this.#context;
+    const { chosen } = this.#execution;
+    this.#report("died");
+    const response = this.#context.problem({ code: "handler-failed" });
+    const facts: Ending = exchange.hasThrown
+      ? { ...factsOfException(exchange.exception), response, disposition: chosen?.disposition }
+      : { interruption: "disconnect", mayContinue: true };
+    const recording = this.#end(facts, { graceMs: chosen?.graceMs });
+    await this.#inTime(recording);
+    exchange.rethrow?.();
+    this.#reportRecord(await recording);
   }
 
-  /**
-   * Such a response is not one to the request that the caller has meant. If it were stored, the whole upload would be
-   * refused as executed for as long as the key is kept. A 413 is the application's limit, which that upload exceeds too.
-   */
-  #answersBrokenBody(status: number): boolean {
-    return this.#upload?.hasFailed === true && status !== 413;
+  async #endWithResponse(response: HeldResponse): Promise<void> {
+    const [context, execution] = [this.#context, this.#execution];
+    const chosen = this.#upload?.hasFailed && execution.chosen?.isImplied ? undefined : execution.chosen;
+    const { disposition, graceMs = 0, late } = chosen ?? {};
+    if (!chosen && hasDied(response)) this.#report("died");
+    const stated: Ending = { ...factsOfCause(response, execution.receivedStatuses), disposition };
+    const mayBeStored = !disposition || disposition === "stored";
+    const body = mayBeStored ? await this.#buffer(response) : "streaming";
+    if (body === "failed") return this.#endBroken(response);
+    const { status, headers } = response;
+    if (typeof body === "string" && mayBeStored && isSuccess(response) && !this.#upload?.hasFailed)
+      return this.#forwardAndEnd(response, body, stated);
+    const content =
+      typeof body === "string"
+        ? factsOfHead(context, this.#reserve, response, body)
+        : factsOfResponse(context, this.#reserve, { status, headers, body, trailers: response.trailers() });
+    const facts = { ...content, ...stated };
+    const isUndecided = !chosen || (execution.saga === "running" && disposition === "lapses" && !graceMs);
+    const work = isUndecided && status >= 400 ? await context.exchange.runningWork?.() : undefined;
+    if (work) return this.#follow(response, facts, work);
+    if (disposition !== "lapses" || !late) return void (await this.#endAndForward(response, facts, { graceMs }));
+    const graceEnd = now() + graceMs;
+    await this.#endAndForward(response, { ...facts, interruption: "timeout" }, { graceMs });
+    const reading = late.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
+    const arrived = await within(graceEnd - now(), reading);
+    if (arrived) await this.#endLate(arrived);
   }
 
-  /** A call whose status cannot be read ends like any other 200. */
-  async #statusOfCall(response: HeldResponse): Promise<CallStatus | undefined> {
-    const early = statusInHeaders(response.headers);
-    const body = early ? undefined : await this.#buffer(response);
-    return typeof body === "object" ? statusInBody(response.headers, body) : early;
-  }
-
-  /** The first call buffers the body. */
-  #buffer(response: HeldResponse): Promise<BufferedResponse> {
+  #buffer(response: HeldResponse) {
     const { exchange, rules, shared } = this.#context;
     const limits = { budget: shared.responses, maxBytes: rules.maxResponseBytes, limitMs: shared.silenceMs };
-    this.#body ??= bufferResponse(response, { ...limits, share: this.#share }, () => exchange.isCallerGone());
-    return this.#body;
+    return bufferResponse(response, { ...limits, share: this.#share }, () => exchange.isCallerGone());
   }
 
-  async #store(response: HeldResponse, ending: Ending): Promise<void> {
-    const body = await this.#buffer(response);
-    if (body === "failed") return this.#leaveBroken(response);
-    const isOutcomeUnknown = ending === "stored_failure";
-    if (typeof body === "string") await this.#sendAndRecord(response, body, isOutcomeUnknown);
-    else await this.#recordAndSend(response, body, isOutcomeUnknown);
-    // What fails after a success may be its commit. The caller has the success, so retries get it too.
-    if (response.status < 400 && !this.#execution.chosen) response.onLateFailure?.(() => this.#reportLateFailure());
-  }
-
-  async #recordAndSend(response: HeldResponse, body: Uint8Array, isOutcomeUnknown: boolean): Promise<void> {
-    const { endpoint, shared } = this.#context;
-    const { status, headers } = response;
-    const free = () => shared.responses.free(this.#share);
-    const [envelope, unavailable] = this.#encode({ status, headers, body, trailers: response.trailers() });
-    const recording = this.#record(envelope, unavailable, isOutcomeUnknown);
-    const recorded = await within(shared.recordLimitMs, recording);
+  /** The response leaves after the answer of the store, so that an immediate retry finds the key as it was left. */
+  async #endAndForward(response: HeldResponse, facts: Ending, lease?: LeaseOptions): Promise<Recorded> {
+    const recording = this.#end(facts, lease);
+    const recorded = await this.#inTime(recording);
     // If another execution was recorded first, this caller gets that response, like all others.
-    if (recorded?.status === "replayed" && !this.#context.replay(recorded.replay, this.#reserve)) return free();
-    const facts = recorded?.status === "executed" ? recorded : ({ status: "unrecorded", unavailable } as const);
-    if (facts.status === "executed" && !facts.unavailable)
-      response.onLateCookie?.(() => shared.warnOnce(LATE_COOKIE, { endpoint }));
-    this.#context.detach(response.forward(this.#context.marks({ ...facts, isOutcomeUnknown })).finally(free));
-    const last = recorded ?? (await recording);
-    this.#report(facts.status, "error" in last ? last.error : undefined);
+    if (recorded.outcome === "late" && recorded.first && !this.#context.replay(recorded.first, this.#reserve)) {
+      this.#context.shared.responses.free(this.#share);
+      return recorded;
+    }
+    const status = STATUS_AFTER[recorded.outcome];
+    if (recorded.outcome === "stored" && !recorded.unavailable) this.#warnOfUnstoredHeaders(response);
+    this.#forward(response, recorded.outcome === "stored" ? { ...recorded, status } : { status });
+    const last = await recording;
+    this.#reportRecord(last, status);
+    if (last.outcome === "stored") this.#watchForFailure(response);
+    return last;
   }
 
-  /** Passes on a body that is not stored. Its handler may have its effect at the end, so nothing is recorded before. */
-  async #sendAndRecord(response: HeldResponse, reason: Unavailable, isOutcomeUnknown: boolean): Promise<void> {
-    const { exchange, shared } = this.#context;
-    const hash = reason === "size-exceeded" ? createSha256() : undefined;
-    const marks = this.#context.marks({ status: "executed", unavailable: reason, isOutcomeUnknown });
-    const sending = response.forward(marks, hash && ((chunk) => hash.update(chunk)));
-    this.#context.detach(sending.finally(() => shared.responses.free(this.#share)));
+  /** Passes on a success that is not stored. Its handler may have its effect at the end, so nothing is reported before. */
+  async #forwardAndEnd(response: HeldResponse, unavailable: Unavailable, stated: Ending): Promise<void> {
+    const hash = unavailable === "size-exceeded" ? createSha256() : undefined;
+    const sending = this.#forward(response, { status: "executed", unavailable }, hash && ((part) => hash.update(part)));
+    const facts = { ...factsOfHead(this.#context, this.#reserve, response, unavailable), ...stated };
     const record = async (end: BodyEnd | undefined) => {
-      const digest = end === "ended" && hash ? hex(hash.digest()) : undefined;
-      return this.#record(encodeOutcome(response.status, reason, digest), reason, isOutcomeUnknown);
+      const recorded = await this.#end({
+        ...facts,
+        bodySha256: end === "ended" && hash ? hex(hash.digest()) : undefined,
+      });
+      if (recorded.outcome === "stored") this.#watchForFailure(response);
+      return recorded;
     };
     // A body with a length exists already, like a file, so its work is done even if its caller does not read all of it.
     const isReady = hash !== undefined && valuesOf(response.headers, "content-length").length > 0;
-    const working = sending.then(() => (isReady ? undefined : exchange.handlersEnded?.()));
+    const working = sending.then(() => (isReady ? undefined : this.#context.exchange.handlersEnded?.()));
     const ending = Promise.race([response.bodyEnd, working.then(() => undefined)]);
     let end = await within(this.#keepalive.until - now(), ending).catch(() => "broken" as const);
     if (end === "ended" || (isReady && end !== "broken")) return this.#reportRecord(await record(end));
@@ -208,216 +201,123 @@ export class Completion {
     this.#keepalive.stop();
     end ??= await within(this.#grant.remainingMs / 2, response.bodyEnd);
     // The store takes a cause only while the lease runs.
-    if (end !== "ended") await this.#letLapse(!end && now() >= this.#keepalive.until ? "timeout" : "disconnect");
+    const interruption = !end && now() >= this.#keepalive.until ? "timeout" : "disconnect";
+    if (end !== "ended") await this.#inTime(this.#end({ interruption, mayContinue: true }));
     end ??= await within(this.#grant.remainingMs, response.bodyEnd);
     if (end === "ended") return this.#reportRecord(await record(end));
     this.#report(end === "broken" ? "died" : "unknown");
     this.#context.detach(response.bodyEnd.then((late) => (late === "ended" ? record(late) : undefined)));
   }
 
-  /** Releases the key for other credentials. The store replays the response to those that got it. */
-  async #refuse(response: HeldResponse): Promise<void> {
-    const { shared } = this.#context;
-    const { status, headers } = response;
-    const body = await this.#buffer(response);
-    if (body === "failed") return this.#leaveBroken(response);
-    const [envelope] =
-      typeof body === "string"
-        ? [encodeOutcome(status, body)]
-        : this.#encode({ status, headers, body, trailers: response.trailers() });
-    const verdict = await this.#release(false, envelope);
-    this.#report(verdict);
-    const sending = response.forward(this.#context.marks({ status: verdict }));
-    this.#context.detach(sending.finally(() => shared.responses.free(this.#share)));
-  }
-
-  /**
-   * Lets a retry run at once. A Release says that nothing was executed. After a failure, which has a cause, the attempt
-   * lapses, which flags the next one.
-   */
-  async #release(cause: string | false, refusal?: Envelope): Promise<"released" | "unknown"> {
-    this.#keepalive.stop();
-    const ending = cause ? this.#keepalive.stopAndLapse(cause) : this.#sendRelease(refusal);
-    const result = await within(this.#context.shared.recordLimitMs, ending).catch(() => undefined);
-    await this.#keepDelivery();
-    return result?.held && !(cause && this.#grant.holds) ? "released" : "unknown";
-  }
-
-  async #sendRelease(refusal: Envelope | undefined): Promise<Held> {
-    const { caller } = this.#reserve;
-    if (!refusal || !caller) return this.#grant.release();
-    const send = (envelope: Envelope) => this.#grant.refuse(this.#annotate(envelope, false), caller);
-    return send(refusal).catch((error) => {
-      if (!isEnvelopeRefused(error)) throw error;
-      return send(encodeOutcome(refusal.status, "size-exceeded"));
-    });
-  }
-
-  /** Stores a problem in place of the response that the framework will make of the exception, or lets the key lapse. */
-  async #endWithoutResponse(): Promise<void> {
-    const { exchange, shared } = this.#context;
-    const { chosen, saga, hasReceipt } = this.#execution;
+  async #endBroken(response: HeldResponse): Promise<void> {
     this.#report("died");
-    if (exchange.hasThrown && chosen?.disposition === "released") {
-      await this.#release(false);
-      return exchange.rethrow?.();
-    }
-    // A retry or a worker can still record the response of a saga or a transaction.
-    const isFinal = exchange.hasThrown && chosen?.disposition === "stored" && !saga && !hasReceipt;
-    const isFailed = exchange.hasThrown && !chosen && !this.#upload?.hasFailed;
-    const isStored = isFailed && judgeException(this.#circumstances) === "stored_failure";
-    const cause = exchange.hasThrown && !this.#upload?.hasFailed ? causeOfError(exchange.exception) : "disconnect";
-    const recording = (isStored || isFinal) && this.#recordFailure(!isFinal);
-    const ending = recording || this.#keepalive.stopAfter(chosen?.graceMs ?? 0, cause);
-    await within<unknown>(shared.recordLimitMs, ending);
-    if (!recording) await this.#keepDelivery();
-    exchange.rethrow?.();
-    await ending;
+    await this.#endAndForward(response, { interruption: "disconnect", mayContinue: true });
   }
 
-  #recordFailure(isOutcomeUnknown = true): Promise<Recorded> {
-    return this.#record(this.#context.problem({ code: "handler-failed" }), undefined, isOutcomeUnknown);
-  }
-
-  /** The attempt has ended without completing its key. */
-  #keepDelivery(): Promise<unknown> {
-    this.#keeping ??= this.#context.keepDelivery(this.#reserve);
-    return this.#keeping;
-  }
-
-  /** Why the attempt of this response has no outcome. */
-  #causeOf(response: Judged): string {
-    if (this.#answersBrokenBody(response.status)) return "disconnect";
-    return hasDied(response) ? causeOfError(response.thrown) : `status ${response.status}`;
-  }
-
-  /** Reports the cause, and leaves the end of the lease where it is. */
-  async #letLapse(cause: string): Promise<void> {
-    await within(this.#context.shared.recordLimitMs, this.#keepalive.stopAfter(0, cause));
-    await this.#keepDelivery();
-  }
-
-  async #leaveBroken(response: HeldResponse): Promise<void> {
-    this.#context.shared.responses.free(this.#share);
-    this.#report("died");
-    await this.#letLapse("disconnect");
-    this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
-  }
-
-  /** Keeps the key while a handler runs whose caller has a failure already, and stores its response for the retries. */
-  async #follow(response: HeldResponse, { ended, late }: RunningWork, ending: Ending): Promise<void> {
-    this.#report("unknown");
-    this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
+  /** Keeps the key while a handler runs whose caller has an error already, and reports how that handler ends. */
+  async #follow(response: HeldResponse, facts: Ending, { isTimeout, ended, late }: RunningWork): Promise<void> {
+    const running: Ending = { ...facts, mayContinue: true, interruption: isTimeout ? "timeout" : undefined };
     // A handler whose end cannot be seen has the rest of its lease.
-    if (!ended) await this.#letLapse("timeout");
+    const lease = { keepsExtending: ended !== undefined };
+    if (isTimeout) {
+      // While the answer of the timeout is held back, the response of the handler would be lost.
+      this.#report("unknown");
+      this.#forward(response, { status: "unknown" });
+    }
+    const early = isTimeout ? late() : undefined;
+    const recorded = await (isTimeout ? this.#end(running, lease) : this.#endAndForward(response, running, lease));
+    if (recorded.outcome !== "unrecorded" && !isUnsettled(recorded)) return;
+    const arriving = early ?? late();
     const limitMs = ended ? this.#keepalive.until - now() : this.#grant.remainingMs;
-    const end = await within(
-      limitMs,
-      Promise.race([late, ended ?? late]).then((arrived) => ({ arrived })),
-    );
-    const { saga } = this.#execution;
-    const cause = end && ended && !TIMEOUTS.includes(response.status) ? this.#causeOf(response) : "timeout";
+    const stopping = Promise.race([arriving, ended ?? arriving]).then((arrived) => ({ arrived }));
+    const end = await within(limitMs, stopping);
+    const { saga, chosen } = this.#execution;
+    if (!end) return;
     // A retry or a worker continues an unfinished saga, which it cannot once the key is completed.
-    if (!end || (saga && saga !== "finished")) return ended && this.#letLapse(cause);
-    const { arrived } = end;
-    if (arrived && this.#endingOfLate(arrived) === "stored") await this.#recordLate(arrived, false);
-    else if (ending === "failed" || ending === "released") await this.#release(cause);
-    // Only a response from an error is known to be that of a timeout. The handler may have sent this one itself.
-    else if (ending === "stored_failure" && !response.isFromError) await this.#recordFailure();
-    else if (ended) await this.#letLapse(cause);
+    if (saga && saga !== "finished") return void (await this.#end({ ...running, disposition: "lapses" }));
+    if (end.arrived) return this.#endLate(end.arrived, chosen?.disposition);
+    if (!isTimeout && recorded.outcome === "held") return void (await this.#end(running));
+    // Only a response from an error is known to be that of a timeout. The handler may have sent any other itself, so
+    // the store may keep that as a failure. But a timeout's `Retry-After` must not release the key of work that has run.
+    const timeout: Ending = response.isFromError ? { interruption: "timeout" } : { triedBefore: true };
+    await this.#end({ ...facts, ...(isTimeout && timeout), mayContinue: false }, { hasStopped: true });
   }
 
-  #endingOfLate(response: WholeResponse): Ending {
-    const { headers, body } = response;
-    const call = isGrpcWeb(response) ? (statusInHeaders(headers) ?? statusInBody(headers, body)) : undefined;
-    return this.#judge(response, call);
+  /** Reports a response that its caller has not got, for the retries. */
+  async #endLate(response: WholeResponse, disposition?: Ending["disposition"]): Promise<void> {
+    const receivedStatuses = [...(this.#execution.receivedStatuses ?? [])];
+    const facts = { ...factsOfResponse(this.#context, this.#reserve, response), receivedStatuses, disposition };
+    const recorded = await this.#end(facts);
+    if (recorded.outcome === "stored" && !recorded.unavailable) this.#warnOfUnstoredHeaders(response);
+    this.#reportRecord(recorded);
   }
 
-  async #recordLate(response: WholeResponse, isOutcomeUnknown: boolean): Promise<void> {
-    this.#reportRecord(await this.#record(...this.#encode(response), isOutcomeUnknown));
+  /** Sends End until the store has it, with what is known of the whole execution. Never rejects. */
+  async #end(facts: Ending, lease?: LeaseOptions): Promise<Recorded> {
+    const { endpoint, shared } = this.#context;
+    const ending = { ...statementsOf(this.#context), ...facts };
+    // A retry or a worker can still record the response of a transaction or a saga.
+    ending.recoverable = this.#execution.hasReceipt || this.#execution.saga !== undefined;
+    if (this.#upload?.hasFailed) ending.interruption ??= "upload";
+    if (this.#upload?.sha256 && facts.response)
+      ending.response = {
+        ...facts.response,
+        headers: [...facts.response.headers, [REQUEST_SHA256, this.#upload.sha256]],
+      };
+    try {
+      const ended = await this.#keepalive.end(ending, lease);
+      if (ended.outcome === "stored" && ended.unavailable && !facts.unavailable)
+        shared.warnOnce(ENVELOPE_REFUSED, { endpoint });
+      if (ended.outcome !== "stored" && ended.outcome !== "late")
+        this.#keeping ??= this.#context.keepDelivery(this.#reserve);
+      return ended;
+    } catch (error) {
+      return { outcome: "unrecorded", error };
+    }
   }
 
-  /** The lease is extended for the grace period before the response leaves, so that no retry runs meanwhile. */
-  async #lapse(response: HeldResponse): Promise<void> {
-    const { shared } = this.#context;
-    const { graceMs = 0, late } = this.#execution.chosen ?? {};
-    const graceEnd = now() + graceMs;
-    this.#report("unknown");
-    // The application leaves the completion to another process, or to a retry.
-    const isLeft = response.status < 400 && this.#execution.chosen?.disposition === "lapses";
-    const cause = late ? "timeout" : isLeft ? undefined : this.#causeOf(response);
-    const extending = this.#keepalive.stopAfter(graceMs, cause);
-    if (graceMs > 0 || cause) await within(shared.recordLimitMs, extending);
-    await this.#keepDelivery();
-    this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
-    await extending;
-    const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
-    const arrived = reading && (await within(graceEnd - now(), reading));
-    if (!arrived) return;
-    const ending = this.#endingOfLate(arrived);
-    if (ending === "stored" || ending === "stored_failure") return this.#recordLate(arrived, ending !== "stored");
-    const refusal = ending === "refused" ? this.#encode(arrived)[0] : undefined;
-    if (ending !== "lapses") this.#report(await this.#release(ending === "failed" && this.#causeOf(arrived), refusal));
+  /** Waits for the answer, and for the delivery of a webhook to be kept, as long as a caller may be left waiting. */
+  async #inTime(recording: Promise<Recorded>): Promise<Recorded> {
+    const recorded = await within(this.#context.shared.recordLimitMs, recording);
+    await this.#keeping;
+    return recorded ?? { outcome: "unrecorded" };
   }
 
-  /** Of a request that was compared in part no response is replayed: another request may have the same beginning. */
-  #encode(response: WholeResponse): [Envelope, Unavailable | undefined] {
-    const { rules } = this.#context;
-    const isReplayable = response.body.length <= rules.maxResponseBytes && !this.#reserve.request?.partial;
-    if (isReplayable) return [this.#encodeWhole(response), undefined];
-    return [encodeOutcome(response.status, "size-exceeded", hex(sha256(response.body))), "size-exceeded"];
+  #forward(
+    response: HeldResponse,
+    facts: Parameters<RequestContext["marks"]>[0],
+    observer?: (part: Uint8Array) => void,
+  ) {
+    const sending = response.forward(this.#context.marks(facts), observer);
+    this.#context.detach(sending.finally(() => this.#context.shared.responses.free(this.#share)));
+    return sending;
   }
 
-  /** Warns if the result lacks the session of the response, or the protection of its page. */
-  #encodeWhole(response: WholeResponse): Envelope {
-    const { endpoint, exchange, rules, shared } = this.#context;
+  /** Warns if a replay will lack the session of the response, or the protection of its page. */
+  #warnOfUnstoredHeaders(response: Pick<HeldResponse, "headers" | "onLateCookie">): void {
+    const { endpoint, rules, shared } = this.#context;
     const isPage = valuesOf(response.headers, "content-type")[0]?.startsWith("text/html");
     for (const [name] of response.headers) {
       const isNeeded = name === "set-cookie" || (isPage && PAGE_HEADERS.includes(name));
       if (isNeeded && !selectsHeader(rules, name)) shared.warnOnce(`${UNSTORED}: ${name}`, { endpoint });
     }
-    const envelope = encodeResponse(response, rules);
-    if (rules.headers.includes("set-cookie"))
-      envelope.headers.push(...storedCookies(response.headers, this.#reserve.key, exchange.headers));
-    return envelope;
+    response.onLateCookie?.(() => shared.warnOnce(LATE_COOKIE, { endpoint }));
   }
 
-  #annotate(envelope: Envelope, isOutcomeUnknown: boolean): Envelope {
-    return annotate(envelope, { isOutcomeUnknown, requestSha256: this.#upload?.sha256 });
+  /** What fails after a success may be its commit. The caller has the success, so retries get it too. */
+  #watchForFailure(response: HeldResponse): void {
+    if (response.status >= 400 || this.#execution.chosen) return;
+    response.onLateFailure?.(() => {
+      const { endpoint, shared } = this.#context;
+      const fields = { endpoint, tenant: this.#grant.tenant, keySha256: sha256Hex(this.#grant.key) };
+      shared.client.log("the application failed after its response was stored", fields);
+      this.#context.report("failed-late");
+    });
   }
 
-  async #record(
-    response: Envelope,
-    unavailable: Unavailable | undefined,
-    isOutcomeUnknown: boolean,
-  ): Promise<Recorded> {
-    const envelope = this.#annotate(response, isOutcomeUnknown);
-    try {
-      const { retentionMs } = this.#context.rules;
-      const { recorded, expiresAt } = await completePersistently(this.#grant, this.#keepalive, envelope, retentionMs);
-      if (recorded !== "late") return { status: "executed", expiresAt, unavailable };
-      const first = await this.#context.shared.client.reserve({ ...this.#reserve, waitMs: 0 });
-      if (first.outcome === "replay") return { status: "replayed", replay: first };
-      if (first.outcome === "granted") await first.grant.release();
-      return { status: "unrecorded" };
-    } catch (error) {
-      if (unavailable || !isEnvelopeRefused(error)) return { status: "unrecorded", error };
-      this.#context.shared.warnOnce(ENVELOPE_REFUSED, { endpoint: this.#context.endpoint, error });
-      // The outcome alone always fits.
-      return this.#record(encodeOutcome(envelope.status, "size-exceeded"), "size-exceeded", isOutcomeUnknown);
-    }
-  }
-
-  #reportLateFailure(): void {
-    const { endpoint, shared } = this.#context;
-    const fields = { endpoint, tenant: this.#grant.tenant, keySha256: hex(sha256(this.#grant.key)) };
-    shared.client.log("the application failed after its response was stored", fields);
-    this.#context.report("failed-late");
-  }
-
-  #reportRecord(recorded: Recorded): void {
-    if (recorded.status === "unrecorded") this.#report("unrecorded", recorded.error);
-    else this.#report("executed");
+  /** `status` is what the caller was told, if it has waited for the store. */
+  #reportRecord(recorded: Recorded, status = STATUS_AFTER[recorded.outcome]): void {
+    this.#report(status, "error" in recorded ? recorded.error : undefined);
   }
 
   /** The verdict of an exception is `died`, whether its key is completed or lapses. */

@@ -53,18 +53,17 @@ export class ContractCache {
     return entry.contract;
   }
 
-  /** Returns the contract of a request's path if its policy holds keys: the name's, with `hold`. */
-  async ofPath(
+  /** Returns the name of the policy of a request's path, if that policy holds keys. */
+  async holdingPolicyOf(
     tenant: string,
     pathName: string,
     named: Contract | undefined,
     ownStage?: string,
-  ): Promise<Contract | undefined> {
+  ): Promise<string | undefined> {
     if (!named?.pathPrefixes?.some((prefix) => pathName.startsWith(prefix))) return undefined;
     const found = await this.get(tenant, pathName, ownStage);
-    if (!found?.policy || found.onLapse !== "hold" || found.holdByDefault) return undefined;
-    if (["off", "observe"].includes(found.stage)) return undefined;
-    return { ...named, policy: found.policy, onLapse: "hold", holdByDefault: false };
+    if (found?.onLapse !== "hold" || found.holdByDefault) return undefined;
+    return ["off", "observe"].includes(found.stage) ? undefined : found.policy;
   }
 
   async #fetch(entry: Entry, tenant: string, endpoint: string): Promise<void> {

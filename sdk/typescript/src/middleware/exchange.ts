@@ -26,6 +26,8 @@ export interface Exchange<Request> {
   readonly headers: HeaderLines;
   /** Where the middleware belongs, for the log. */
   readonly rightOrder: string;
+  /** The id of the caller that the framework has authenticated, if that is certain. */
+  authenticatedCaller(): string | undefined;
   /** Whether something has read the body before, and has kept nothing to compare. */
   isBodyConsumed(): boolean;
   /** Whether `isBodyConsumed` has found only a parsed value, from which the body is written again. */
@@ -67,12 +69,14 @@ export interface Upload {
   readonly sha256?: string | undefined;
 }
 
-/** A handler in whose place something else, such as a timeout, has responded. */
+/** A handler that goes on after the response, which may be that of a timeout. */
 export interface RunningWork {
-  /** Resolves when it has ended. Absent if that cannot be seen. */
+  /** The response seems to be that of timeout middleware. */
+  isTimeout: boolean;
+  /** Resolves when the handler has ended. Absent if that cannot be seen. */
   ended: Promise<void> | undefined;
-  /** Resolves when it has responded too: with that response, if it can be stored. */
-  late: Promise<WholeResponse | undefined>;
+  /** Resolves when the handler has responded too: with that response, if it can be stored. Call it once. */
+  late(): Promise<WholeResponse | undefined>;
 }
 
 /** A response of the application that the caller does not have yet. */

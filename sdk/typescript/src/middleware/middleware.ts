@@ -10,7 +10,7 @@ import { DEFAULT_PAGES, OVERLOADED, type Refusal } from "../http/refusals.js";
 import { checkRuleOptions, resolveRules } from "../http/rules.js";
 import { withWebhookDefaults } from "../http/webhook.js";
 import { scopedKey } from "../keys.js";
-import { onceEach } from "../log.js";
+import { everyMinute, onceEach } from "../log.js";
 import { now } from "../platform/clock.js";
 import { untilGivenUp, within } from "../platform/timers.js";
 import { checkAtLeast } from "../retry.js";
@@ -75,8 +75,6 @@ export class Middleware<Request extends object> implements Settling {
     checkTypes(options);
     if (typeof options.rules === "object") checkRuleOptions(options.rules);
     if (/[^ -~]/.test(pages + (challenge ?? ""))) throw new TypeError("pages and challenge must be printable ASCII");
-    if (options.scope !== undefined && typeof options.scope !== "function")
-      throw new TypeError("scope is no function: pass one that returns the authenticated caller of a request");
     this.#options = options;
     this.#source = keySourceOf(options.key, options.webhook);
     // Two services that receive one event at the same path would share its key, and the second would skip it.
@@ -99,6 +97,7 @@ export class Middleware<Request extends object> implements Settling {
       ...budgets,
       report,
       warnOnce: onceEach(client.log),
+      warnOfEndpoint: everyMinute(client.log),
     };
   }
 
@@ -132,7 +131,7 @@ export class Middleware<Request extends object> implements Settling {
         reporting = this.#reporter.wake();
         context.count = new RequestCount(this.#reporter, context, tenant ?? "", identification.found);
       }
-      await this.#serve(exchange.request, context, tenant, identification);
+      await this.#serve(exchange, context, tenant, identification);
     } finally {
       context.freeBody();
     }
@@ -150,12 +149,12 @@ export class Middleware<Request extends object> implements Settling {
   }
 
   async #serve(
-    request: Request,
+    exchange: Exchange<Request>,
     context: RequestContext,
     tenant: string | undefined,
     { admitted, unverified }: Identification,
   ): Promise<void> {
-    const { exchange, rules } = context;
+    const { rules } = context;
     if (unverified) return context.refuse(unverified);
     if (!admitted) {
       if (this.#methods.includes(exchange.method) && rules.stage !== "off") context.report("no-key");
@@ -163,8 +162,9 @@ export class Middleware<Request extends object> implements Settling {
       return exchange.pass();
     }
     if ("code" in admitted) return this.#turnDown(context, admitted);
-    const scope = tenant && (await this.#scopeOf(request, context.endpoint));
+    const scope = tenant && (await this.#scopeOf(exchange.request, context.endpoint));
     if (!tenant || scope === "") return this.#turnDown(context, { code: "tenant-missing" });
+    if (!rules.webhook) context.caller = await this.#callerOf(exchange);
     const consumed = context.checkBody();
     if (consumed) return this.#turnDown(context, consumed);
     context.keyLine = admitted.line;
@@ -185,6 +185,17 @@ export class Middleware<Request extends object> implements Settling {
     return scope && webhook ? `${endpoint} ${scope}` : scope;
   }
 
+  /** `undefined` for an anonymous caller. */
+  async #callerOf(exchange: Exchange<Request>): Promise<string | undefined> {
+    const { caller: callerOf } = this.#options;
+    if (!callerOf) return exchange.authenticatedCaller();
+    const id = (await callerOf(exchange.request)) ?? "";
+    // All objects would have the same text, and so be one caller.
+    if (typeof id !== "string" && typeof id !== "bigint" && !Number.isSafeInteger(id))
+      throw new TypeError(`the result of caller has the type ${typeof id}: return a string or an integer`);
+    return `${id}` || undefined;
+  }
+
   async #contextOf(exchange: Exchange<Request>) {
     const { request, method, target } = exchange;
     const { defaultTenant } = this.#shared.client;
@@ -200,12 +211,12 @@ export class Middleware<Request extends object> implements Settling {
       isKeyedWrite(exchange, this.#source?.headers ?? [keyHeaderOf(options.profile ?? "default")]);
     const needsContract = tenant && options.stage !== "off" && isMethodProtected;
     const contract = needsContract ? await this.#shared.contracts.get(tenant, endpoint, options.stage) : undefined;
-    const ofPath =
-      tenant && pathName !== endpoint && (await this.#pathContracts.ofPath(tenant, pathName, contract, options.stage));
     const webhook = this.#options.webhook && (this.#source?.webhook ? "signed" : "unverified");
-    if (ofPath && webhook) this.#shared.warnOnce(HIDDEN_PATH, { endpoint, policy: ofPath.policy });
-    const applied = (!webhook && ofPath) || contract;
-    const rules = resolveRules(applied, webhook ? withWebhookDefaults(options) : options, webhook);
+    if (webhook && tenant && pathName !== endpoint) {
+      const policy = await this.#pathContracts.holdingPolicyOf(tenant, pathName, contract, options.stage);
+      if (policy) this.#shared.warnOnce(HIDDEN_PATH, { endpoint, policy });
+    }
+    const rules = resolveRules(contract, webhook ? withWebhookDefaults(options) : options, webhook);
     return { tenant, isMethodProtected, context: new RequestContext(this.#shared, exchange, endpoint, rules) };
   }
 
@@ -268,11 +279,14 @@ export class Middleware<Request extends object> implements Settling {
 }
 
 /** Throws at the start for what would otherwise fail every request, or be ignored. */
-function checkTypes({ tenant, endpoint, rules, onVerdict }: MiddlewareOptions<never>): void {
+function checkTypes({ tenant, endpoint, scope, caller, rules, onVerdict }: MiddlewareOptions<never>): void {
   const isAbsentOrFunction = (value: unknown) => value === undefined || typeof value === "function";
   for (const [name, value] of Object.entries({ tenant, endpoint }))
     if (!isAbsentOrFunction(value) && (typeof value !== "string" || !value))
       throw new TypeError(`${name} is not valid: pass a name or a function`);
+  for (const [name, value] of Object.entries({ scope, caller }))
+    if (!isAbsentOrFunction(value))
+      throw new TypeError(`${name} is no function: pass one that returns the authenticated caller of a request`);
   if (!isAbsentOrFunction(rules) && typeof rules !== "object")
     throw new TypeError('rules is not valid: pass an object such as { stage: "strict" }, or a function');
   if (!isAbsentOrFunction(onVerdict)) throw new TypeError("onVerdict is not valid: pass a function");

@@ -22,6 +22,8 @@ export interface RequestEvent {
   error: unknown;
 }
 
+type CallerId = string | number | bigint | null | undefined;
+
 /** Options of the middleware. `Request` is the request of the framework. */
 export interface MiddlewareOptions<Request> {
   /**
@@ -32,9 +34,15 @@ export interface MiddlewareOptions<Request> {
   tenant?: string | ((request: Request) => string | undefined | Promise<string | undefined>) | undefined;
   /**
    * The authenticated caller, such as the id of a user. Each scope has its own keys, so no caller gets the response of
-   * another. A request without one gets 401. Default: a key belongs to the credentials that first used it.
+   * another. A request without one gets 401. Default: a key belongs to the caller that first used it.
    */
   scope?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
+  /**
+   * The id of the authenticated caller, or nothing for an anonymous one. A retry of that caller gets its response even
+   * with a renewed token or session. It changes no key. Default: the user of Passport, express-jwt, Fastify's
+   * `request.user` or Hono's `jwtPayload`. Without an id, a retry needs the credentials of the first request.
+   */
+  caller?: ((request: Request) => CallerId | Promise<CallerId>) | undefined;
   /** Where a request has its key. Default: the header of the profile, such as `Idempotency-Key`. */
   key?: KeyOptions | undefined;
   /** Takes the id of each delivery as its key, and verifies the signature of a `sender`. It excludes `key`. */

@@ -8,13 +8,13 @@ import { Keepalive } from "../client/lease.js";
 import type { Outcome } from "../client/store-client.js";
 import type { Denial, Envelope, Replay, Reserve } from "../client/types.js";
 import { Execution } from "../execution.js";
-import { hasGrpcWebType } from "../http/grpc-web.js";
+import { hasGrpcWebType } from "../http/headers.js";
 import { type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
+import { MAX_FIELDS } from "../http/sender.js";
 import { annotationsOf } from "../http/stored-response.js";
 import { EMPTY } from "../platform/bytes.js";
 import { within } from "../platform/timers.js";
 import { Completion } from "./completion.js";
-import { findRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 
 /** The answer for a sender whose event the store has taken over. */
@@ -39,21 +39,20 @@ export class ProtectedRequest {
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
   async run(): Promise<void> {
     const context = this.#context;
+    if ((this.#reserve.sender?.fields.length ?? 0) > MAX_FIELDS)
+      return context.refuse({ code: "request-not-comparable" });
     let outcome: Outcome;
     try {
       const failsOpen = context.rules.fail === "open";
-      outcome = await context.shared.client.reserve({ ...this.#reserve, isNewRequest: true, failsOpen });
+      outcome = await context.reserve({ ...this.#reserve, isNewRequest: true, failsOpen });
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
-      if (error.code === "request-not-comparable") return this.#redirectOrRefuse(refusalOfError(error), error);
       return this.#withoutStore(error);
     }
     context.setEpoch(outcome.epoch);
     if (outcome.outcome === "granted") return this.#execute(outcome.grant);
-    if (outcome.outcome === "mismatch") {
-      return this.#redirectOrRefuse({ code: "key-reused", isMessage: hasGrpcWebType(context.exchange.headers) });
-    }
-    if (outcome.outcome === "other_caller") return this.#redirectOrRefuse(refusalOfDenial(outcome));
+    if (outcome.outcome === "mismatch")
+      return context.refuse({ code: "key-reused", isMessage: hasGrpcWebType(context.exchange.headers) });
     if (outcome.outcome !== "replay") return this.#deny(outcome);
     const difference = this.#isUploading ? await this.#compareWholeBody(outcome) : undefined;
     const refusal = difference ?? context.replay(outcome, this.#reserve);
@@ -82,21 +81,6 @@ export class ProtectedRequest {
     const sha256 = await within(rules.workLimitMs, exchange.digestBody());
     if (!sha256) return { code: "request-unreadable" };
     return sha256 === requestSha256 ? undefined : { code: "key-reused", isMessage: hasGrpcWebType(exchange.headers) };
-  }
-
-  /** The key is bound to another request, which may be the one that followed a redirect of this one. */
-  async #redirectOrRefuse(refusal: Refusal, cause?: HoldfastError): Promise<void> {
-    const context = this.#context;
-    try {
-      const redirect = await findRedirect(context, this.#reserve);
-      const refused = redirect ? context.replay(redirect, this.#reserve) : refusal;
-      if (refused) context.refuse(refused, cause);
-    } catch (error) {
-      if (!(error instanceof HoldfastError)) throw error;
-      // `key-reused` advises a new key, which is a second execution if this is a retry. Nor may the request fail open.
-      const outage = refusalOfError(error);
-      context.refuse(outage.retryAfterMs === undefined ? refusal : outage, error);
-    }
   }
 
   async #withoutStore(error: HoldfastError): Promise<void> {

@@ -1,8 +1,7 @@
 // One request with its endpoint and rules: what every stage of its processing needs.
 
-import type { StoreClient } from "../client/store-client.js";
+import type { Outcome, StoreClient } from "../client/store-client.js";
 import type { Envelope, HomeEpoch, Replay, Reserve } from "../client/types.js";
-import { callerDigest, credentialsOf, hostNameOf } from "../http/caller.js";
 import { replayedCookies } from "../http/cookies.js";
 import {
   correlationIdOf,
@@ -17,6 +16,7 @@ import {
 } from "../http/headers.js";
 import { OVERLOADED, problemResponse, type Refusal } from "../http/refusals.js";
 import type { Rules } from "../http/rules.js";
+import { fieldsOf, hostOf, jointDigest, senderOf } from "../http/sender.js";
 import { annotationsOf, decodeEnvelope } from "../http/stored-response.js";
 import type { Log } from "../log.js";
 import { EMPTY } from "../platform/bytes.js";
@@ -28,6 +28,7 @@ import type { RequestEvent, Verdict } from "./options.js";
 import type { RequestCount } from "./request-count.js";
 
 const ZERO_DIGEST = new Uint8Array(32);
+const OTHER_CALLER = "a request was refused, because its key belongs to another caller";
 const WITHHELD = "a replay lacks its cookies, because the retry has other credentials and its key has no scope";
 
 /** What all requests of a middleware share. */
@@ -48,6 +49,8 @@ export interface Shared {
   logFailure: Log;
   /** Logs each message only the first time. */
   warnOnce: Log;
+  /** Logs at most once a minute for an endpoint. */
+  warnOfEndpoint: Log;
 }
 
 export class RequestContext {
@@ -56,8 +59,8 @@ export class RequestContext {
   /** The value of the key's header as it was sent, once it is read. */
   keyLine = "";
   isScoped = false;
-  /** Known once the Reserve call is made. */
-  hasCredentials = false;
+  /** The id of the authenticated caller. */
+  caller: string | undefined;
   /** Absent if the request is not counted for the traffic reports. */
   count: RequestCount | undefined;
   readonly #share = { bytes: 0 };
@@ -117,7 +120,7 @@ export class RequestContext {
       clientVersion,
       repeatable,
       correlationId: correlationIdOf(all),
-      ...this.#callerOf(key),
+      ...this.#senderOf(key),
     };
     // A sender may change the body of a webhook between deliveries.
     if (this.rules.webhook) return { ...call, digest: ZERO_DIGEST, kind: `${this.rules.webhook}_webhook` };
@@ -125,6 +128,19 @@ export class RequestContext {
       describedHeaders(all, comparedHeaders) ??
       all.filter(([name]) => (comparedHeaders ?? ["content-type"]).includes(name));
     return { ...call, request: { method, path, headers, ...compared } };
+  }
+
+  /** Makes the Reserve call. If the store asks for a joint digest, the `sender` of the call keeps it for later calls. */
+  async reserve(reserve: Reserve): Promise<Outcome> {
+    const { client, warnOfEndpoint } = this.shared;
+    let outcome = await client.reserve(reserve);
+    if (outcome.outcome === "other_caller" && outcome.digestFields?.length && reserve.sender) {
+      reserve.sender.jointDigest = jointDigest(reserve.key, fieldsOf(this.exchange.headers), outcome.digestFields);
+      outcome = await client.reserve(reserve);
+    }
+    if (outcome.outcome === "other_caller" && outcome.advice)
+      warnOfEndpoint(OTHER_CALLER, { endpoint: this.endpoint, advice: outcome.advice });
+    return outcome;
   }
 
   /**
@@ -176,7 +192,7 @@ export class RequestContext {
     const marks = this.marks({ status: "replayed", expiresAt, unavailable, isOutcomeUnknown });
     if (stored.status === 429 && !isOutcomeUnknown) Object.assign(marks, LIMITER_HINT);
     this.report("replayed", undefined, replay);
-    const cookies = replayedCookies(envelope.headers, key, this.exchange.headers);
+    const cookies = replayedCookies(envelope.headers, key, this.exchange.headers, this.caller);
     if (!cookies) this.shared.warnOnce(WITHHELD, { endpoint: this.endpoint });
     const headers = withMarks([...stored.headers, ...(cookies ?? [])], marks);
     const sending = this.exchange.respond({ ...stored, headers });
@@ -190,12 +206,10 @@ export class RequestContext {
   }
 
   /** A sender signs each delivery anew, so only the host name tells two receivers of a webhook apart. */
-  #callerOf(key: string): Pick<Reserve, "caller" | "shared"> {
+  #senderOf(key: string): Pick<Reserve, "sender" | "shared"> {
     const [{ headers, host }, { webhook, sharedKeys }] = [this.exchange, this.rules];
     if (webhook === "unverified") return {};
-    const credentials = webhook ? "" : credentialsOf(headers);
-    this.hasCredentials = credentials !== "";
-    const caller = callerDigest(key, hostNameOf(headers, host), credentials);
-    return { caller, shared: sharedKeys || (this.isScoped && !webhook) };
+    const sender = senderOf(key, hostOf(headers, host), fieldsOf(webhook ? [] : headers), this.caller);
+    return { sender, shared: sharedKeys || (this.isScoped && !webhook) };
   }
 }

@@ -1,24 +1,25 @@
 // The stage `observe`: the request is executed as without the middleware, while the store is asked what protection
 // would have done. It uses a key of its own, so nothing from this stage is replayed once the endpoint is protected.
 
+import type { Ending } from "../client/ending.js";
 import { HoldfastError } from "../client/errors.js";
 import type { Grant } from "../client/grant.js";
 import { Keepalive } from "../client/lease.js";
-import { isGrpcWeb, statusInHeaders } from "../http/grpc-web.js";
 import { refusalOfDenial, refusalOfError } from "../http/refusals.js";
-import { encodeOutcome } from "../http/stored-response.js";
-import { hex } from "../platform/bytes.js";
-import { sha256 } from "../platform/sha256.js";
+import { otherHeadersOf } from "../http/stored-response.js";
+import { EMPTY } from "../platform/bytes.js";
+import { sha256Hex } from "../platform/sha256.js";
 import { within } from "../platform/timers.js";
 import { MemoryBudget } from "./buffering.js";
+import { STATUS_AFTER } from "./completion.js";
 import type { HeldResponse } from "./exchange.js";
-import { hasDied, judge, judgeException } from "./judgement.js";
+import { factsOfCause, factsOfException, hasDied, statementsOf } from "./facts.js";
 import type { Verdict } from "./options.js";
 import type { RequestContext } from "./request-context.js";
 
 /** Executes the request at once, and resolves when its verdict is reported. */
 export async function observe(context: RequestContext, tenant: string, key: string): Promise<void> {
-  const { exchange, shared } = context;
+  const { exchange } = context;
   // The number of observed requests limits their memory: they take none from protected ones.
   context.freeBody();
   const reading = context.bufferBody(new MemoryBudget(Number.POSITIVE_INFINITY));
@@ -27,9 +28,9 @@ export async function observe(context: RequestContext, tenant: string, key: stri
   const compared = await reading;
   if ("code" in compared) return context.report("unseen");
   try {
-    const reserve = context.reserveCall(tenant, `observed.${hex(sha256(key))}`, compared);
-    const outcome = await shared.client.reserve({ ...reserve, waitMs: 0, repeatable: true, kind: undefined });
-    if (outcome.outcome === "granted") context.report(await follow(outcome.grant, context, reserve.caller, responding));
+    const reserve = context.reserveCall(tenant, `observed.${sha256Hex(key)}`, compared);
+    const outcome = await context.reserve({ ...reserve, waitMs: 0, kind: undefined });
+    if (outcome.outcome === "granted") context.report(await follow(outcome.grant, context, responding));
     else if (outcome.outcome === "replay") context.report("replayed", undefined, outcome);
     else context.report(refusalOfDenial(outcome).code);
   } catch (error) {
@@ -42,23 +43,29 @@ export async function observe(context: RequestContext, tenant: string, key: stri
 async function follow(
   grant: Grant,
   context: RequestContext,
-  caller: string | undefined,
   responding: Promise<HeldResponse | undefined>,
 ): Promise<Verdict> {
   if (!grant.tryStart()) return "unseen";
   const keepalive = new Keepalive(grant, context.rules.workLimitMs);
   const response = await within(context.rules.workLimitMs, responding);
   keepalive.stop();
-  // An observed response is not held back, so a status in its body is not seen.
-  const call = response && isGrpcWeb(response) ? statusInHeaders(response.headers) : undefined;
-  const withoutResponse = context.exchange.hasThrown ? judgeException(context) : "lapses";
-  const ending = response ? judge(response, context, call) : withoutResponse;
-  const envelope = encodeOutcome(200, "size-exceeded");
-  const isStored = ending === "stored" || ending === "stored_failure";
-  if (isStored) await grant.complete(envelope).catch(() => {});
-  else if (ending === "refused" && caller) await grant.refuse(envelope, caller).catch(() => {});
-  else if (ending !== "lapses") await grant.release().catch(() => {});
-  if (!response || hasDied(response)) return "died";
-  if (ending === "lapses") return "unknown";
-  return isStored ? "executed" : "released";
+  const ending = { ...statementsOf(context), ...factsOf(context, response) };
+  const ended = await grant.end(ending).catch(() => undefined);
+  return !response || hasDied(response) ? "died" : STATUS_AFTER[ended?.outcome ?? "unrecorded"];
+}
+
+/** An observed response is not held back, so the store gets only its head, and keeps only the status. */
+function factsOf({ exchange }: RequestContext, response: HeldResponse | undefined): Ending {
+  const outcome = (status: number): Ending => ({
+    response: { status, headers: [], body: EMPTY },
+    unavailable: "size-exceeded",
+  });
+  if (response)
+    return {
+      ...outcome(response.status),
+      ...factsOfCause(response),
+      otherHeaders: otherHeadersOf(response.headers, []),
+    };
+  if (exchange.hasThrown) return { ...outcome(500), ...factsOfException(exchange.exception) };
+  return { interruption: "timeout", mayContinue: true };
 }

@@ -21,8 +21,10 @@ export async function isFinal(response: Response): Promise<boolean> {
   const { status, headers } = response;
   if (headers.get("idempotency-outcome") === "unknown") return true;
   // These refuse the credentials: after a new login the same key runs, or shows what an earlier send has done.
-  if (status === 401 || status === 403 || status === 407) return false;
+  if (status === 401 || status === 407) return false;
   if (isStored(response)) return true;
+  // So may a 403 that is not stored. A stored one answers the request itself, whose correction needs a new key.
+  if (status === 403) return false;
   if (status >= 500 || invitesRetry(response) || headers.get("idempotency-status") === "unknown") return false;
   if (status !== 409 && status !== 423) return true;
   const problem = await response
@@ -42,6 +44,6 @@ function invitesRetry(response: Head): boolean {
 }
 
 /** Every resend gets the same response. */
-function isStored({ headers }: Head): boolean {
+export function isStored({ headers }: Head): boolean {
   return headers.get("idempotent-replayed") === "true" || headers.get("idempotency-status") === "executed";
 }

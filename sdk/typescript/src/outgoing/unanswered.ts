@@ -1,10 +1,10 @@
 // Keeps the keys of calls that got no final answer, for a retry loop above the `fetch` wrapper. Each try of such a loop
 // would get a new random key, and be executed. Equal orders look the same, so only one request takes each key.
 
-import { credentialsOf } from "../http/caller.js";
 import { hex, utf8 } from "../platform/bytes.js";
 import { createSha256, type Hash, sha256 } from "../platform/sha256.js";
-import { isFinal } from "./advice.js";
+import { isFinal, isStored } from "./advice.js";
+import { originOf } from "./origin.js";
 
 const MAX_REMEMBERED = 256;
 /** No retry loop waits that long, and the next equal request of a schedule has to be executed. */
@@ -92,13 +92,14 @@ async function leavesOpen(response: Response, wasOpen: boolean): Promise<boolean
   const { status, headers } = response;
   if (headers.get("idempotency-outcome") === "unknown") return true;
   if (status === 409 && headers.has("stripe-should-retry")) return true;
+  if (status === 403 && isStored(response)) return false;
   // These say nothing about an earlier send. Without one, the key would only bring the same refusal back.
   if ([401, 403, 407, 429].includes(status)) return wasOpen;
   return !(await isFinal(response));
 }
 
 function headDigest({ method, url, headers }: Sent): string {
-  return hex(sha256(`${method} ${url.href}${credentialsOf([...headers])}`));
+  return hex(sha256(`${method} ${url.href} ${originOf(headers)}`));
 }
 
 /** `undefined` if it cannot be read, like a `Blob` of React Native. That must not fail a call. */

@@ -19,6 +19,11 @@ export function fromUtf8(bytes: Uint8Array): string {
   return decoder.decode(bytes);
 }
 
+/** The bytes of a text in which one character is one byte, as in a header. */
+export function fromLatin1(text: string): Uint8Array {
+  return Uint8Array.from(text, (character) => character.charCodeAt(0));
+}
+
 /** Whether a text has no lone surrogate. All of them have the same UTF-8. */
 export function isWellFormed(text: string): boolean {
   return !/\p{Surrogate}/u.test(text);
@@ -52,7 +57,7 @@ export function base64(bytes: Uint8Array): string {
 }
 
 export function fromBase64(text: string): Uint8Array {
-  if (!NodeBuffer) return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+  if (!NodeBuffer) return fromLatin1(atob(text));
   const bytes = NodeBuffer.from(text, "base64");
   // A small buffer is part of a pool that has other data, so only that is copied.
   return bytes.length === bytes.buffer.byteLength ? new Uint8Array(bytes.buffer) : new Uint8Array(bytes);

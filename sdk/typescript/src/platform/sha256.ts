@@ -2,7 +2,7 @@
 // runtimes without `node:crypto` use the implementation here.
 
 import { builtin, IS_NODE } from "./builtins.js";
-import { toBytes } from "./bytes.js";
+import { hex, toBytes } from "./bytes.js";
 
 /** A digest in progress. `digest` ends it. */
 export interface Hash {
@@ -23,6 +23,11 @@ export function sha256(...parts: (string | Uint8Array)[]): Uint8Array {
   const hash = createSha256();
   for (const part of parts) hash.update(toBytes(part));
   return hash.digest();
+}
+
+/** The digest in hex. Node.js returns a text faster than a buffer, which counts with a digest for each header. */
+export function sha256Hex(data: string | Uint8Array): string {
+  return IS_NODE && nodeCrypto?.hash ? nodeCrypto.hash("sha256", data, "hex") : hex(sha256(data));
 }
 
 /** The HMAC (RFC 2104) of all parts together. */
