@@ -17,6 +17,9 @@ const (
 	completionPause, longCompletionPause = 250 * time.Millisecond, 5 * time.Second
 )
 
+const refusedResponse = "the store refuses a response, so retries learn only that it was executed: " +
+	"if it is too large, raise max_envelope_body_bytes on every node"
+
 // Verdict says what happened to a request. The constants are the values of the header Idempotency-Status.
 type Verdict string
 
@@ -65,8 +68,7 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Complete{Complete: request}})
 	done := completion{verdict: Unrecorded, err: err}
 	if isRefused(envelope, err) {
-		g.client.log.Warn("the store refuses a response, so retries learn only that it was executed: "+
-			"if it is too large, raise max_envelope_body_bytes on every node", "error", err)
+		g.client.log.Warn(refusedResponse, "error", err)
 		return g.complete(ctx, withoutResponse(envelope))
 	}
 	if err != nil {

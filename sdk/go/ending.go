@@ -88,6 +88,9 @@ func (g *Grant) end(facts *pb.EndRequest) completion {
 		stored := outcome.Stored
 		done = completion{verdict: Executed, unavailable: stored.GetUnavailable(), isFailure: stored.GetOutcomeUnknown()}
 		done.expires = time.UnixMilli(int64(stored.GetExpiresAtUnixMs()))
+		if done.unavailable != facts.Unavailable && g.client.advice.TakeTurn(refusedResponse) {
+			g.client.log.Warn(refusedResponse)
+		}
 	case *pb.EndResponse_Late:
 		done = completion{verdict: Unrecorded, first: outcome.Late.GetFirst()}
 	case *pb.EndResponse_Released:

@@ -62,7 +62,7 @@ func TestAResponseWithTooManyHeadersStoresItsOutcome(t *testing.T) {
 	for i := range 200 {
 		many.Set(fmt.Sprint("X-", i), "1")
 	}
-	for status, want := range map[int]string{201: "201 executed", 403: "403 released", 429: "429 executed", 500: "500 executed"} {
+	for status, want := range map[int]string{201: "201 executed", 403: "403 executed", 429: "429 executed", 500: "500 executed"} {
 		address, key := serve(t, protection(client, holdfast.Options{}).Handler(holdfast.Response{Status: status, Header: many})), fmt.Sprint(status)
 		check.Equal(t, post(address, key), want)
 		retry := check.Must(http.DefaultClient.Do(request(t.Context(), address, key)))

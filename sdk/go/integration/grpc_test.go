@@ -88,7 +88,7 @@ func TestTheCodeOfACallDecidesOnItsKey(t *testing.T) {
 		{"Charge", "d", "broken", "Internal [replayed] 1 false"},
 		{"Charge", "pushed-back", "limited", "ResourceExhausted [released] 1 false"},
 		{"Charge", "pushed-back", "limited", "ResourceExhausted [released] 2 false"},
-		{"Charge", "f", "denied", "PermissionDenied [released] 1 false"},
+		{"Charge", "f", "denied", "PermissionDenied [executed] 1 false"},
 		{"Charge", "f", "denied", "PermissionDenied [replayed] 1 false"},
 		{"Watch", "e", "ok", "Unimplemented [] streaming calls are not protected: send the call without the key, once"},
 		{"Watch", "", "ok", "OK [] streamed"},
