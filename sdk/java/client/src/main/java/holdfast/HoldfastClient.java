@@ -223,7 +223,9 @@ public final class HoldfastClient implements AutoCloseable {
             var ending = new Ending();
             ending.exception = Ending.typeOf(e);
             // Unless a framework does that, the lease paces the redeliveries of work that keeps failing.
-            ending.mayContinue = !execution.state().expectsRetry();
+            ending.mayContinue =
+                    !execution.state().expectsRetry() || execution.disposition().orElse(null) == Disposition.LAPSES;
+            ending.lease = ending.mayContinue ? null : Bounds.LEASE.min;
             end(execution, ending);
             throw e;
         } finally {
@@ -255,6 +257,7 @@ public final class HoldfastClient implements AutoCloseable {
                         "a result is not stored, because the transaction of its caller has not committed");
                 var ending = new Ending();
                 ending.exception = "rollback";
+                ending.lease = Bounds.LEASE.min;
                 execution.grant().end(ending, Deadline.in(deadline));
             }
         });

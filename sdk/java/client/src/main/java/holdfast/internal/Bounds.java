@@ -12,7 +12,7 @@ public enum Bounds {
     REPORT_PERIOD(Duration.ofMillis(100), Duration.ofMinutes(1)),
     TIMEOUT(Duration.ofMillis(1), Duration.ofDays(1));
 
-    final Duration min;
+    public final Duration min;
     final Duration max;
 
     Bounds(Duration min, Duration max) {

@@ -3,6 +3,7 @@ package holdfast.internal;
 import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Header;
+import java.time.Duration;
 import java.util.Collection;
 import java.util.List;
 import java.util.Locale;
@@ -21,6 +22,9 @@ public final class Ending {
     public Interruption interruption;
     public Collection<Integer> receivedStatuses = List.of();
     public boolean mayContinue;
+    /** The lease from now on, if the key is left to lapse. Null stands for what is left of it. */
+    public Duration lease;
+
     public boolean isRecoverable;
     public Disposition disposition;
     public Enum<?> onFailure;
@@ -56,6 +60,7 @@ public final class Ending {
         members.put("interruption", name(interruption));
         members.put("received_statuses", receivedStatuses.isEmpty() ? null : receivedStatuses);
         members.put("may_continue", mayContinue ? true : null);
+        members.put("lease_ms", lease);
         members.put("recoverable", isRecoverable ? true : null);
         members.put("disposition", name(disposition));
         members.put("on_failure", name(onFailure));

@@ -251,6 +251,9 @@ public final class Grant {
         return store.caller().call(call.until(limit), answer -> {
             Report report = Wire.reportOfEnd(answer.json());
             withdrawLostReserve(answer);
+            if (report.unavailable() != null && !members.containsKey("unavailable")) {
+                Warnings.warn(TOO_LARGE);
+            }
             if (answer.json().get("outcome").text().equals("held")) {
                 warnOfHold(answer.json().get("cause").orNull(Json::text));
             }

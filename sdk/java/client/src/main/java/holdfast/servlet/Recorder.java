@@ -163,7 +163,8 @@ final class Recorder {
             }
             status = target.getStatus();
             enter(State.ENDED);
-            if (held.hasError() && !attempt.isGivenUp()) {
+            // The sender of a webhook reads only the status, so its key does not wait for the page.
+            if (held.hasError() && !attempt.isGivenUp() && !rules.isWebhook()) {
                 awaitErrorPage();
             } else if (!answer(attempt.end(describeBuffered()))) {
                 return;

@@ -73,30 +73,30 @@ class CallersTest {
     void theOptionNamesTheCallerAndChangesNoKey(HoldfastClient client) throws Exception {
         var named = IdempotencyFilter.builder(client)
                 .endpoint(request -> "named")
-                .caller(request -> request.getHeader("x-api-key").split("-")[0]);
+                .caller(request -> request.getHeader("x-auth-token").split("-")[0]);
         try (var service = serve(named);
                 var unnamed = serve(IdempotencyFilter.builder(client).endpoint(request -> "named"))) {
-            assertThat(send(service, "x-api-key", "ada-1")).isEqualTo("executed 1");
-            assertThat(send(service, "x-api-key", "ada-2")).isEqualTo("replayed 1");
-            assertThat(send(unnamed, "x-api-key", "ada-1")).isEqualTo("replayed 1");
-            assertThat(send(unnamed, "x-api-key", "ada-2")).isEqualTo("other-caller");
-            assertThat(send(service, "x-api-key", "bob-1")).isEqualTo("other-caller");
-            assertThat(send(service, "x-api-key", "-1")).isEqualTo("other-caller");
+            assertThat(send(service, "x-auth-token", "ada-1")).isEqualTo("executed 1");
+            assertThat(send(service, "x-auth-token", "ada-2")).isEqualTo("replayed 1");
+            assertThat(send(unnamed, "x-auth-token", "ada-1")).isEqualTo("replayed 1");
+            assertThat(send(unnamed, "x-auth-token", "ada-2")).isEqualTo("other-caller");
+            assertThat(send(service, "x-auth-token", "bob-1")).isEqualTo("other-caller");
+            assertThat(send(service, "x-auth-token", "-1")).isEqualTo("other-caller");
             assertThat(logged.text())
                     .containsOnlyOnce("belongs to another caller")
-                    .contains("x-api-key")
+                    .contains("x-auth-token")
                     .doesNotContain("ada-");
         }
     }
 
     @Test
     void aQuestionOfTheStoreIsAnsweredOnceWithTheSameNonce() throws Exception {
-        var question = Envelope.json(200, "{\"outcome\":\"other_caller\",\"digest_fields\":[\"x-api-key\"]}");
+        var question = Envelope.json(200, "{\"outcome\":\"other_caller\",\"digest_fields\":[\"x-auth-token\"]}");
         try (var node = new ScriptedServer(
                         request -> request.target().equals("/v1/reserve") ? question : request.forward());
                 var client = HoldfastClient.builder(node.url()).build();
                 var service = serve(IdempotencyFilter.builder(client))) {
-            assertThat(send(service, "x-api-key", "ada")).isEqualTo("other-caller");
+            assertThat(send(service, "x-auth-token", "ada")).isEqualTo("other-caller");
             List<Json> reserves = node.received("/v1/reserve").stream()
                     .map(request -> Json.parse(request.body()))
                     .toList();
