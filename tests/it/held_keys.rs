@@ -123,11 +123,13 @@ async fn a_verdict_or_a_failure_is_corrected_and_a_success_is_not() -> anyhow::R
     fill(node.address(), "failed", 0..1, Some(&FAILURE)).await?;
     fill(node.address(), "paid", 0..1, Some(&payload::envelope(1, 10))).await?;
     fill(node.address(), "declined", 0..1, Some(&payload::envelope(2, 10))).await?;
-    for key in ["paid-0", "declined-0"] {
-        ensure!(resolve(&format!("{key} --correct --not-executed"), 1)?.contains("never replaced"));
-        let seen = api::Record { revision: Some(1), ..look_up(node.address(), key).await? };
-        ensure!(key_calls::correct(&Client::http(node.address()), key, &seen, None).await?.is_err());
-    }
+    ensure!(resolve("paid-0 --correct --not-executed", 1)?.contains("never replaced"));
+    let seen = api::Record { revision: Some(1), ..look_up(node.address(), "paid-0").await? };
+    ensure!(key_calls::correct(&Client::http(node.address()), "paid-0", &seen, None).await?.is_err());
+    // An error such as a rate limiter's 429 is stored although nothing has run.
+    ensure!(resolve("declined-0 --not-executed", 1)?.contains("--correct"));
+    resolve("declined-0 --correct --not-executed", 0)?;
+    ensure!(status("declined-0").await?.is_none());
     ensure!(resolve("failed-0 --not-executed", 1)?.contains("--correct"));
     resolve("failed-0 --correct --executed-status 201", 0)?;
     ensure!(status("failed-0").await? == Some(201));
@@ -140,7 +142,7 @@ async fn a_verdict_or_a_failure_is_corrected_and_a_success_is_not() -> anyhow::R
         resolve(&format!("held-0 --correct {verdict}"), 0)?;
         ensure!(status("held-0").await? == wanted);
     }
-    ensure!(ctl(&node, "audit --action resolve-key", 0)?.matches("corrected: ").count() == 6);
+    ensure!(ctl(&node, "audit --action resolve-key", 0)?.matches("corrected: ").count() == 7);
     let retry = begin(&Client::grpc(node.address())?, "held", "held-0", 60_000).await?;
     ensure!(!retry.possible_duplicate && resolve("held-0 --correct --executed-status 201", 1)?.contains("running"));
     node.stop().await

@@ -90,7 +90,7 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("tonic_health", &["api", "cli"]),
     ("tonic_reflection", &["api"]),
     ("utoipa", &["api"]),
-    ("prost", &["codec", "api", "cli"]),
+    ("prost", &["codec", "api", "cli", "ending"]),
     ("clap", &["cli", "settings"]),
     // `settings` has it in its tests.
     ("anyhow", &["cli", "settings"]),

@@ -432,6 +432,7 @@ BUGS: dict[str, Bug] = {
     "named-caller": _sender("does not name the caller", lambda sender: sender.pop("caller", None)),
     "anonymous-callers": _sender("names anonymous callers", lambda sender: sender.setdefault("caller", "0" * 16)),
     "refusal-explained": _sender("reports no names", lambda sender: sender.update(fields=[])),
+    "redirect-lost": _stored("stores a redirect without its address", _without_header("location")),
     "policy-wins": _ended("states that nothing was done", disposition="released"),
     "skipped-status": _ended("has a list of its own", statuses=[201, 429]),
 }

@@ -38,7 +38,7 @@ pub(super) struct Resolve {
     #[command(flatten)]
     verdict: VerdictArgs,
 
-    /// Replace an earlier verdict, or a stored failure such as a 500. A success that the service has stored is never
+    /// Replace an earlier verdict, or a stored error such as a 500 or a 429. A success that the service has stored is never
     /// replaced
     #[arg(long)]
     correct: bool,

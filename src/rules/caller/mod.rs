@@ -117,7 +117,7 @@ impl Caller {
         match self {
             Self::Known(owner) => owner.joint_digest().into_iter().collect(),
             Self::Sender(sender) => {
-                let own = Some(owner::fold(&sender.counted_parts()));
+                let own = Some(owner::fold(&sender.proving_parts()));
                 [own, sender.joint_digest]
                     .into_iter()
                     .flatten()
@@ -196,6 +196,18 @@ impl Sender {
         parts.sort_unstable();
         parts.dedup();
         if parts.len() <= limits::MAX_OWNER_FIELDS { parts } else { owner::folded(parts) }
+    }
+
+    /// What has to change before a refused request runs again. The refusal may be a provider's, after an effect. So beside a
+    /// token or a session, a cookie or a header of which nothing is known does not count.
+    fn proving_parts(&self) -> Vec<Part> {
+        let mut counted = self.counted();
+        if counted.iter().any(|(_, role)| *role == Role::Proof) {
+            counted.retain(|(_, role)| matches!(role, Role::Proof | Role::Identity));
+        }
+        let mut parts: Vec<Part> = counted.into_iter().map(|(field, role)| Part::of(field, role)).collect();
+        parts.sort_unstable();
+        parts
     }
 
     /// `None` if the sender is the caller that has these parts.

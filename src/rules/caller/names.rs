@@ -31,6 +31,10 @@ static IDENTITY: Words = words!(
 static ACCOUNT: Words = words!(
     "account business company impersonate impersonation merchant org organisation organization project team tenant workspace"
 );
+/// The last word of a header that proves who the caller is, and that the caller may renew.
+static PROOF_ENDINGS: Words = words!(
+    "assertion auth authorization bearer data hmac input jwt macaroon otp session sessionid sha256 sig signature totp"
+);
 /// The last word of a name says what the header is: `x-shop-request-time` is a time, and `x-request-shop` is a shop.
 static HARMLESS_ENDINGS: Words = words!(
     "attempt attempts b3 baggage correlationid country date deadline digest dpop encoding ip language locale nonce
@@ -53,8 +57,8 @@ static HARMLESS_HEADERS: Words = words!(
     x-appengine-user-ip x-arr-log-id x-azure-clientip x-azure-ref x-azure-requestchain x-azure-requestchainv2 x-azure-socketip
     x-cloudtasks-tasketa x-cloudtasks-taskexecutioncount x-cloudtasks-taskpreviousresponse x-cloudtasks-taskretrycount
     x-cloudtasks-taskretryreason x-dynatrace x-envoy-decorator-operation x-envoy-external-address x-envoy-internal
-    x-envoy-is-timeout-retry x-envoy-original-path x-envoy-peer-metadata x-envoy-peer-metadata-id x-forwarded-for
-    x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto x-forwarded-scheme x-forwarded-server
+    x-envoy-is-timeout-retry x-envoy-peer-metadata x-envoy-peer-metadata-id x-forwarded-for
+    x-forwarded-host x-forwarded-port x-forwarded-proto x-forwarded-scheme x-forwarded-server
     x-forwarded-ssl x-newrelic-transaction x-original-forwarded-for x-ot-span-context x-queue-start x-requested-with x-scheme
     x-stripe-client-user-agent x-timer x-varnish x-vercel-deployment-url x-vercel-forwarded-for x-vercel-id
     x-vercel-ja4-digest x-vercel-oidc-token x-vercel-proxied-for x-vercel-proxy-signature x-vercel-proxy-signature-ts
@@ -143,10 +147,15 @@ impl Role {
         }
         let has = |list: &Words| name.split('-').any(|word| list.contains(word));
         if is_secret_header(name) {
+            // `x-auth-user` and `x-login-as` are secret by one word, and choose who acts.
+            let last = name.split('-').rfind(|word| word.parse::<u32>().is_err()).unwrap_or_default();
             return match name {
                 _ if has(&ACCOUNT) || name.split('-').any(|word| word.ends_with("key")) => Self::Identity,
                 _ if name.contains("csrf") || name.contains("xsrf") => Self::CsrfToken,
-                _ => Self::Proof,
+                _ if last.ends_with("token") || PROOF_ENDINGS.contains(last) || name.ends_with("session-id") => {
+                    Self::Proof
+                }
+                _ => Self::Identity,
             };
         }
         if has(&IDENTITY) && !name.ends_with("user-agent") {

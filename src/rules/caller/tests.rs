@@ -82,6 +82,9 @@ fn anyone_else_is_refused_and_the_owner_learns_why() {
         ("user=ada", "", "authenticated another caller, or none"),
         ("user=ada stripe-account=1", "user=ada stripe-account=2", "stripe-account differed, which names"),
         ("user=ada x-api-key=1", "user=ada x-api-key=2", "x-api-key differed"),
+        ("user=ada x-auth-request-user=1", "user=ada x-auth-request-user=2", "x-auth-request-user differed"),
+        ("user=ada x-login-as=1", "user=ada x-login-as=2", "x-login-as differed"),
+        ("x-forwarded-prefix=/a", "x-forwarded-prefix=/b", "x-forwarded-prefix differed"),
         ("user=ada x-shop=1", "user=ada x-shop=2", "x-shop differed"),
         ("user=ada cookie:current_org=1", "user=ada cookie:current_org=2", "cookie:current_org differed"),
         (
@@ -136,6 +139,14 @@ fn a_client_with_one_digest_waits_for_its_upgrade_unless_both_are_anonymous() {
     assert_eq!(known(anonymous).judge(KEY, &caller("").owner()), Judgement::Same);
     assert_eq!(known(other).judge(KEY, &caller("").owner()), Judgement::Other(Difference::default()));
     assert_eq!(known(other).judge(KEY, &caller("authorization=1").owner()), Judgement::NeedsNewerClient);
+}
+
+#[test]
+fn only_new_credentials_let_a_refused_request_run_again() {
+    let is_new = |first: &str, retry: &str| caller(first).refusal_digests() != caller(retry).refusal_digests();
+    assert!(is_new("authorization=1", "authorization=2") && is_new("authorization=1", "authorization=1 x-payment=1"));
+    assert!(is_new("x-acme-caller=1", "x-acme-caller=2"));
+    assert!(!is_new("authorization=1 cookie:cart=1 x-shelf=1", "authorization=1 cookie:cart=2"));
 }
 
 #[test]

@@ -120,6 +120,7 @@ impl<'a> NamedEndpoint<'a> {
             ("lease", of_path.lease_ms > named.lease_ms),
             ("consistency", of_path.consistency > named.consistency),
             ("fingerprint", of_path.selection != named.selection),
+            ("caller_ignores", of_path.caller_ignores.iter().any(|name| !named.caller_ignores.contains(name))),
             ("response", !stores_the_same),
             ("limits", of_path.limits != named.limits),
         ];

@@ -120,6 +120,6 @@ fn key_of_refusal(refused: &RecordKey, caller: CallerDigest) -> RecordKey {
 }
 
 /// The Reserve has made a grant, so its failure must not say that nothing was done.
-fn into_indefinite(error: CallError) -> CallError {
+pub(super) fn into_indefinite(error: CallError) -> CallError {
     CallError { failure: error.failure.into_indefinite(), ..error }
 }

@@ -18,7 +18,7 @@ use super::{redirects, refusals};
 use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod};
 use crate::base::platform;
-use crate::region::calls::ReserveCall;
+use crate::region::calls::{GrantCall, ReleaseCall, ReserveCall};
 use crate::region::failure::{CallError, Cause, Failure};
 use crate::router::proto_convert::epoch;
 use crate::router::{self, Router};
@@ -70,8 +70,13 @@ pub(super) async fn reserve(
     let response = result?;
     match &response.outcome {
         Some(Outcome::Granted(grant)) if grant.attempt > 1 => {
-            let refused = Box::pin(refusals::recall(router, &call, &grant.token, until)).await?;
-            Ok(v1::ReserveResponse { outcome: refused.or(response.outcome), ..response })
+            let earlier = match Box::pin(refusals::recall(router, &call, &grant.token, until)).await? {
+                None if call.caller.is_some() => {
+                    Box::pin(recall_redirect(router, call, sent, &grant.token, until)).await?
+                }
+                refused => refused,
+            };
+            Ok(v1::ReserveResponse { outcome: earlier.or(response.outcome), ..response })
         }
         _ => Ok(response),
     }
@@ -116,20 +121,56 @@ fn is_of_another_request(result: &Result<v1::ReserveResponse, ApiError>) -> bool
 /// Returns the redirect that this request has got before, or else its refusal.
 async fn redirect_or(
     router: &Router,
-    mut call: Box<ReserveCall>,
+    call: Box<ReserveCall>,
     sent: Option<SentRequest<'_>>,
     refusal: Result<v1::ReserveResponse, ApiError>,
     until: Monotonic,
 ) -> Result<v1::ReserveResponse, ApiError> {
     let target = sent.map_or("", |sent| sent.request.path.as_str());
-    let Some(key) = redirects::find(router, &call, target, until).await? else { return refusal };
+    let Some(found) = redirects::find(router, &call, target, until).await? else { return refusal };
+    let repeated = compare_with_redirect(router, call, sent, found.key, until).await;
+    if is_of_another_request(&repeated) { refusal } else { repeated }
+}
+
+/// Looks for a redirect of a request that has just been granted its key. If there is one, the grant is released, and the
+/// returned outcome takes its place.
+async fn recall_redirect(
+    router: &Router,
+    call: Box<ReserveCall>,
+    sent: Option<SentRequest<'_>>,
+    token: &str,
+    until: Monotonic,
+) -> Result<Option<Outcome>, ApiError> {
+    let grant = GrantCall { key: call.key.clone(), token: token.to_owned() };
+    let target = sent.map_or("", |sent| sent.request.path.as_str());
+    let repeated = match redirects::find(router, &call, target, until).await {
+        Ok(Some(found)) if found.leads_to_another_path => {
+            compare_with_redirect(router, call, sent, found.key, until).await
+        }
+        Ok(_) => return Ok(None),
+        Err(error) => Err(error),
+    };
+    if is_of_another_request(&repeated) {
+        return Ok(None);
+    }
+    // The grant is also released after an error: nobody would execute it, and its key would be held.
+    router.call(&ReleaseCall(grant), until).await.map_err(refusals::into_indefinite)?;
+    Ok(repeated?.outcome)
+}
+
+async fn compare_with_redirect(
+    router: &Router,
+    mut call: Box<ReserveCall>,
+    sent: Option<SentRequest<'_>>,
+    key: RecordKey,
+    until: Monotonic,
+) -> Result<v1::ReserveResponse, ApiError> {
     if let Some(Caller::Sender(sender)) = &mut call.caller {
         sender.fix_joint_digest(call.key.key.as_str());
     }
     // The client's position is that of another partition.
     (call.key, call.wait, call.seen_position, call.only_compares) = (key, Duration::ZERO, None, true);
-    let repeated = compare_and_reserve(router, &mut call, sent, until).await;
-    if is_of_another_request(&repeated) { refusal } else { repeated }
+    compare_and_reserve(router, &mut call, sent, until).await
 }
 
 /// Serves a Reserve with a digest that the caller computed. If the key has a fingerprint that the store computed, the

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
+use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -176,17 +176,16 @@ async fn ask_login(
     path: &PathAndQuery,
     id: &LoginId,
 ) -> Option<Caller> {
+    // A signature may cover any header, so the login gets them all.
     let mut headers = head.headers.clone();
-    for name in
-        [ACCEPT_ENCODING.as_str(), CONTENT_ENCODING.as_str(), CONTENT_TYPE.as_str()].into_iter().chain(KEY_HEADERS)
-    {
-        headers.remove(name);
+    match id {
+        // A login that sends the headers of its request back would let a client choose its name.
+        LoginId::Header(name) => drop(headers.remove(name)),
+        LoginId::Member(_) => {
+            headers.remove(ACCEPT_ENCODING);
+            headers.insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
+        }
     }
-    // A login that sends the headers of its request back would let a client choose its name.
-    if let LoginId::Header(name) = id {
-        headers.remove(name);
-    }
-    headers.insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
     headers.insert(ORIGINAL_METHOD, head.method.as_str().parse().ok()?);
     headers.insert(ORIGINAL_URI, head.uri.path_and_query()?.as_str().parse().ok()?);
     let limit = context.route.settings.upstream_timeout.duration();

@@ -128,10 +128,6 @@ mod tests {
         Rules::of(severity).with_work_after_stop(Duration::from_secs(120)).with_fingerprint_headers(["content-type"])
     }
 
-    fn stored(rules: &Rules, status: u16) -> bool {
-        rules.statuses().is_some_and(|listed| listed.contains(&status))
-    }
-
     #[test]
     fn the_policy_applies_where_the_route_has_no_setting() {
         let of = |lines: &str| rules_under(&format!("{HIGH}\n{lines}"), |_| {});
@@ -146,14 +142,15 @@ mod tests {
         let retention = of("retention = \"2h\"");
         assert_eq!((retention.window(), retention.retention()), (Duration::from_secs(7_200), None));
         assert_eq!(of("lease = \"2s\"").lease(), None, "the store applies the policy's lease");
-        let statuses = of("[policy.a.response]\nstatuses = [\"2xx\", \"500\"]\nskip_statuses = [\"201\"]");
-        assert_eq!([200, 201, 404, 500].map(|status| stored(&statuses, status)), [true, false, false, true]);
+        assert_eq!(
+            of("[policy.a.response]\nstatuses = [\"2xx\", \"500\"]\nskip_statuses = [\"201\"]"),
+            of(""),
+            "the store applies its statuses"
+        );
         let headers = of("[policy.a.response]\nheaders = [\"x-charge\"]");
         assert!(headers.stores_header(&HeaderName::from_static("x-charge")));
         assert!(!headers.stores_header(&HeaderName::from_static("location")));
         assert_eq!(of("[policy.a.response]\nmax_body_bytes = 7").max_response_bytes(), 7);
-        let skipped = rules_under(&format!("{HIGH}\n[policy.a.response]\nskip_statuses = []"), |_| {});
-        assert!(stored(&skipped, 429));
     }
 
     #[test]

@@ -144,9 +144,9 @@ fn grpc_methods(proto: &str) -> Vec<Method> {
                 let has_tenant = fields.is_some_and(|fields| fields.contains("string tenant = 1;"));
                 methods.push(Method::Grpc(format!("{block}/{name}"), has_tenant));
             }
-            [request, _, "=", field, ..] if block == "SessionCall" => {
-                let call = request.strip_suffix("Request").zip(field.parse().ok());
-                methods.extend(call.map(|(name, field)| Method::InSession(name.to_owned(), field)));
+            [request, name, "=", field, ..] if block == "SessionCall" && request.ends_with("Request") => {
+                let (first, rest) = name.split_at(1);
+                methods.extend(field.parse().map(|field| Method::InSession(first.to_uppercase() + rest, field)));
             }
             _ => {}
         }

@@ -50,7 +50,7 @@ async fn a_client_that_meets_the_condition_is_executed_with_the_same_key() -> an
         Behaviour::Answer(if done {
             answer("201 Created", &[], "done")
         } else {
-            answer(&case, &[], "condition not met")
+            answer(&case, &["payment-required: e30="], "condition not met")
         })
     })
     .await?;

@@ -14,7 +14,7 @@ use crate::harness::TestFolder;
 
 async fn start(place: &TestFolder, upstream: &Upstream, caller: &str) -> anyhow::Result<Gateway> {
     let route = format!("[[route]]\npath = '/a'\nupstream = ['http://{}']\n{caller}", upstream.address);
-    Gateway::configured(place, &route, &[]).await
+    Gateway::configured(place, &route, &["--data-dir", &place.data().to_string_lossy()]).await
 }
 
 /// The `Idempotency-Status` of a request with the key `k`, or the code of its refusal.
@@ -91,11 +91,7 @@ async fn the_login_of_the_upstream_names_the_user_of_a_session() -> anyhow::Resu
         let (asked, paid): (Vec<_>, Vec<_>) =
             upstream.arrived().into_iter().partition(|one| one.head.starts_with("GET /me "));
         ensure!(paid.len() == 1 && asked.len() == 6);
-        ensure!(
-            asked
-                .iter()
-                .all(|one| one.header("x-original-uri") == Some("/a") && one.header("idempotency-key").is_none())
-        );
+        ensure!(asked.iter().all(|one| one.header("x-original-uri") == Some("/a")));
         gateway.stop().await?;
     }
     Ok(())

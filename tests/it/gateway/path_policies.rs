@@ -106,7 +106,7 @@ async fn a_layer_with_another_name_holds_a_failed_charge_or_warns() -> anyhow::R
         let layer = builder.build();
         charge(&layer, key, 500).await?;
         let retry = charge(&layer, key, 201).await?;
-        ensure!(retry == if key == "defaults" { "replayed" } else { "outcome-unknown" }, "{key}: {retry}");
+        ensure!(retry == "outcome-unknown", "{key}: {retry}");
     }
     ensure!(!fs::read_to_string(&log)?.contains("the retry runs again"));
     let layer = named_layer(&node)?.rules(Rules::default().repeatable()).compare_locally().build();

@@ -358,7 +358,7 @@ impl Server {
         if self.region.world().blocked.contains(&method) { Err(Status::unimplemented("no route")) } else { Ok(()) }
     }
 
-    async fn answer(&self, call: Call) -> Result<Answer, NoResponse> {
+    async fn answer(&self, mut call: Call) -> Result<Answer, NoResponse> {
         self.authenticate().map_err(NoResponse::Failure)?;
         let fault = {
             let mut world = self.region.world();
@@ -366,6 +366,9 @@ impl Server {
             let next = world.next_faults.pop_front();
             next.or(world.faults.get(&self.node).copied()).unwrap_or(Fault::None)
         };
+        if let (Fault::RefusesBodies, Call::End(end)) = (fault, &mut call) {
+            "size-exceeded".clone_into(&mut end.unavailable);
+        }
         let failure = |code, retry_after_ms, leader| Err(NoResponse::Failure(failure(code, retry_after_ms, leader)));
         match fault {
             Fault::NotLeader(leader) => return failure("store-unavailable", 100, leader),

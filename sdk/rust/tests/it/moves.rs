@@ -131,7 +131,7 @@ async fn a_lost_send_is_withdrawn_only_after_its_grant_was_released() -> anyhow:
     let _running = granted(&client, "running").await?;
     assert_eq!(granted(&client, "released").await?.release().await?, UpdateOutcome::Done);
     let is_checked =
-        |key| region.received().iter().any(|each| matches!(&each.call, Call::Lookup(call) if call.key == key));
+        |key| region.received().iter().any(|each| matches!(&each.call, Call::Withdraw(call) if call.key == key));
     until(|| is_checked("released")).await?;
     ensure!(!is_checked("running"));
     Ok(())

@@ -90,7 +90,7 @@ async fn a_contract_becomes_rules() -> anyhow::Result<()> {
     assert_eq!((contract.policy.as_deref(), contract.rules), (Some("shop POST /a"), expected.clone()));
 
     region.queries(|data| data.contract.statuses = Some(v1::Statuses { statuses: vec![201] }));
-    assert_eq!(client.contract("shop", "POST /a").await?.rules, expected.with_statuses([201]));
+    assert_eq!(client.contract("shop", "POST /a").await?.rules, expected, "the store applies the statuses");
     region.queries(|data| data.contract.stage = "newer".to_owned());
     let unknown = client.contract("shop", "POST /a").await.err().context("an unknown stage is not guessed")?;
     ensure!(unknown.code() == codes::ANSWER_UNKNOWN, "{unknown}");

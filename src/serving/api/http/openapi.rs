@@ -135,7 +135,7 @@ mod tests {
     fn every_operation_has_a_tag_a_summary_and_a_response() {
         let document = document();
         let paths = document["paths"].as_object().expect("paths");
-        assert_eq!(paths.len(), 27);
+        assert_eq!(paths.len(), 29);
         for (path, operations) in paths {
             for (method, operation) in operations.as_object().expect("operations") {
                 let name = format!("{method} {path}");

@@ -357,7 +357,7 @@ async fn an_outcome_is_retried_as_the_retry_budget_allows() -> anyhow::Result<()
     bench.region.fault(1, Fault::RefusesCompletions);
     let first = bench.send(counting(&count(), 201), post("k", "{}")).await?;
     ensure!(first.header("idempotency-status") == Some("unrecorded"), "{}", first.head());
-    let sent = || bench.region.received().iter().filter(|arrived| matches!(arrived.call, Call::Complete(_))).count();
+    let sent = || bench.region.received().iter().filter(|arrived| matches!(arrived.call, Call::End(_))).count();
     let again = tokio::time::timeout(Duration::from_secs(2), until("it is reported again", || sent() > 1)).await;
     ensure!(again.is_err(), "the retry budget is empty");
     bench.region.fault(1, Fault::None);
@@ -377,7 +377,7 @@ async fn another_outcome_was_recorded_first() -> anyhow::Result<()> {
     };
     let seen = bench.send(app, post("k", "{}")).await?;
     ensure!((seen.status, seen.header("idempotent-replayed")) == (202, Some("true")) && seen.body == "the other's");
-    let completes = bench.region.received().iter().filter(|arrived| matches!(arrived.call, Call::Complete(_))).count();
+    let completes = bench.region.received().iter().filter(|arrived| matches!(arrived.call, Call::End(_))).count();
     ensure!(completes == 1, "the second execution is reported, because it needs compensation");
     Ok(())
 }

@@ -48,9 +48,9 @@ async fn only_the_layer_withdraws_a_reserve_that_has_failed() -> anyhow::Result<
     ensure!(client.reserve(reserve_call("own")).await.is_err());
     ensure!(bench.send(counting(&count(), 201), post("k", "{}")).await?.status == 503);
     bench.region.fault(1, Fault::None);
-    // A withdrawal begins with a Lookup, and the oldest comes first.
+    // The oldest withdrawal comes first.
     let is_withdrawn =
-        |key| bench.region.received().iter().any(|sent| matches!(&sent.call, Call::Lookup(of) if of.key == key));
+        |key| bench.region.received().iter().any(|sent| matches!(&sent.call, Call::Withdraw(of) if of.key == key));
     until("the layer's call is withdrawn", || is_withdrawn("k")).await?;
     ensure!(!is_withdrawn("own"));
     Ok(())
@@ -68,7 +68,7 @@ async fn a_lost_send_is_withdrawn_if_its_resend_is_not_granted() -> anyhow::Resu
         ("limited", Fault::ResetsConnection, Some(Outcome::Limited(v1::Limited::default())), true),
     ];
     let is_withdrawn =
-        |key| bench.region.received().iter().any(|sent| matches!(&sent.call, Call::Lookup(of) if of.key == key));
+        |key| bench.region.received().iter().any(|sent| matches!(&sent.call, Call::Withdraw(of) if of.key == key));
     for (key, fault, outcome, withdraws) in cases {
         if let Some(outcome) = outcome {
             bench.region.force_outcome(key, outcome);

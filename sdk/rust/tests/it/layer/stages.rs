@@ -64,7 +64,7 @@ async fn observing_changes_nothing_and_reports_the_would_be_result() -> anyhow::
     ensure!(seen.head() == "201 | x-run: 1" && bench.take_results().await == "store-unavailable");
     let keys = bench.region.received().into_iter().filter_map(|arrived| match arrived.call {
         Call::Reserve(reserve) => Some(reserve.key),
-        Call::Complete(complete) => Some(complete.key),
+        Call::End(end) => Some(end.key),
         _ => None,
     });
     ensure!(keys.into_iter().all(|key| key.starts_with("observed.")), "the real key is untouched");
