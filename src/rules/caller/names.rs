@@ -46,23 +46,25 @@ static HARMLESS_BEFORE_UNIT: Words =
 static UNITS: Words = words!("context count id ms num number start");
 /// Headers of HTTP, proxies, clouds, queues and tracers whose names do not show that they are harmless.
 static HARMLESS_HEADERS: Words = words!(
-    "accept akamai-grn akamai-origin-hop amz-sdk-request cache-control cdn-loop cf-bot-score cf-device-type cf-ew-via
-    cf-ipcity cf-ipcontinent cf-ipcountry cf-iplatitude cf-iplongitude cf-postal-code cf-ray cf-region cf-region-code
-    cf-timezone cf-visitor cloudfront-forwarded-proto connect-timeout-ms content-md5 dnt early-data fastly-ff
-    fastly-ssl fly-forwarded-port fly-forwarded-proto fly-region forwarded http2-settings max-forwards ms-cv newrelic prefer
-    proxy-connection purpose range render-proxy-ttl request-context rndr-id save-data sec-purpose sw8 sw8-correlation sw8-x
-    total-route-time trailer upgrade upgrade-insecure-requests via x-amz-cf-id x-amz-content-sha256 x-amz-user-agent
-    x-appengine-city x-appengine-citylatlong x-appengine-region x-appengine-request-log-id x-appengine-tasketa
-    x-appengine-taskexecutioncount x-appengine-taskpreviousresponse x-appengine-taskretrycount x-appengine-taskretryreason
-    x-appengine-user-ip x-arr-log-id x-azure-clientip x-azure-ref x-azure-requestchain x-azure-requestchainv2 x-azure-socketip
-    x-cloudtasks-tasketa x-cloudtasks-taskexecutioncount x-cloudtasks-taskpreviousresponse x-cloudtasks-taskretrycount
-    x-cloudtasks-taskretryreason x-dynatrace x-envoy-decorator-operation x-envoy-external-address x-envoy-internal
-    x-envoy-is-timeout-retry x-envoy-peer-metadata x-envoy-peer-metadata-id x-forwarded-for
-    x-forwarded-host x-forwarded-port x-forwarded-proto x-forwarded-scheme x-forwarded-server
-    x-forwarded-ssl x-newrelic-transaction x-original-forwarded-for x-ot-span-context x-queue-start x-requested-with x-scheme
-    x-stripe-client-user-agent x-timer x-varnish x-vercel-deployment-url x-vercel-forwarded-for x-vercel-id
-    x-vercel-ja4-digest x-vercel-oidc-token x-vercel-proxied-for x-vercel-proxy-signature x-vercel-proxy-signature-ts
-    x-vercel-sc-basepath x-vercel-sc-headers x-vercel-sc-host"
+    "accept akamai-grn akamai-origin-hop amz-sdk-request cache-control cdn-loop cf-bot-score cf-connecting-ipv6
+    cf-device-type cf-ew-via cf-ipcity cf-ipcontinent cf-ipcountry cf-iplatitude cf-iplongitude cf-postal-code cf-ray
+    cf-region cf-region-code cf-timezone cf-visitor cloudfront-forwarded-proto connect-timeout-ms content-md5 dnt
+    early-data fastly-ff fastly-ssl fly-forwarded-port fly-forwarded-proto fly-region forwarded grpc-tags-bin
+    grpc-trace-bin http2-settings max-forwards ms-cv newrelic prefer proxy-connection purpose range render-proxy-ttl
+    request-context rndr-id save-data sec-purpose sw8 sw8-correlation sw8-x total-route-time trailer upgrade
+    upgrade-insecure-requests via x-amz-cf-id x-amz-content-sha256 x-amz-user-agent x-appengine-city
+    x-appengine-citylatlong x-appengine-region x-appengine-request-log-id x-appengine-tasketa
+    x-appengine-taskexecutioncount x-appengine-taskpreviousresponse x-appengine-taskretrycount
+    x-appengine-taskretryreason x-appengine-user-ip x-arr-log-id x-azure-clientip x-azure-ref x-azure-requestchain
+    x-azure-requestchainv2 x-azure-socketip x-cloudtasks-tasketa x-cloudtasks-taskexecutioncount
+    x-cloudtasks-taskpreviousresponse x-cloudtasks-taskretrycount x-cloudtasks-taskretryreason x-dynatrace
+    x-envoy-decorator-operation x-envoy-external-address x-envoy-internal x-envoy-is-timeout-retry x-envoy-peer-metadata
+    x-envoy-peer-metadata-id x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-forwarded-scheme
+    x-forwarded-server x-forwarded-ssl x-goog-api-client x-newrelic-transaction x-original-forwarded-for
+    x-ot-span-context x-queue-start x-requested-with x-scheme x-stripe-client-user-agent x-timer x-varnish
+    x-vercel-deployment-url x-vercel-forwarded-for x-vercel-id x-vercel-ja4-digest x-vercel-oidc-token
+    x-vercel-proxied-for x-vercel-proxy-signature x-vercel-proxy-signature-ts x-vercel-sc-basepath x-vercel-sc-headers
+    x-vercel-sc-host"
 );
 /// Families of headers that have only traces, places, devices or conditions.
 const HARMLESS_FAMILIES: [&str; 11] = [

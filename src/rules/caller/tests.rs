@@ -60,7 +60,7 @@ fn a_correct_retry_is_the_same_caller() {
         assert_eq!(advice(first, retry), None, "{first}, then {retry}");
     }
     let changing = "ot-tracer-spanid x-cloudtasks-taskretrycount function-execution-id ms-cv cookie:__cflb cookie:cf_clearance \
-        cookie:GCLB cookie:ARRAffinity cookie:_ga_X1 x-vercel-oidc-token x-amzn-trace-id x-envoy-attempt-count";
+        cookie:GCLB cookie:ARRAffinity cookie:_ga_X1 grpc-trace-bin x-vercel-oidc-token x-amzn-trace-id x-envoy-attempt-count";
     for name in changing.split(' ') {
         assert_eq!(advice(&format!("authorization=1 {name}=1"), &format!("authorization=1 {name}=2")), None, "{name}");
     }
