@@ -16,7 +16,7 @@ use super::decode::{self, ParsedReserve};
 use super::error::{ApiError, Code};
 use super::{redirects, refusals};
 use crate::base::clock::Monotonic;
-use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod};
+use crate::base::ids::{EndpointName, Fingerprint, FingerprintMethod, RecordKey};
 use crate::base::platform;
 use crate::region::calls::{GrantCall, ReleaseCall, ReserveCall};
 use crate::region::failure::{CallError, Cause, Failure};
