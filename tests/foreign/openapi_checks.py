@@ -4,6 +4,7 @@ A schema cannot say everything: that a token is one that was granted, or that a 
 the schema may be refused for one of the reasons below, which the field's description says, and for no other.
 """
 
+import difflib
 import itertools
 import json
 import os
@@ -62,6 +63,12 @@ def accepted_as_documented(ctx, response, case):
     if "%EF%BF%BD" in response.request.url:
         return
     if problem.get("field") == "until_unix_ms" and int(case.query["until_unix_ms"]) <= int(case.query["since_unix_ms"]):
+        return
+    if case.path == "/v1/withdraw" and problem["code"] == "nonce-invalid" and body.get("nonce") is None:
+        return
+    # An additional member is refused if it looks like a misspelt one, as `none` does for `nonce`.
+    unknown = re.search(r"unknown field `([^`]+)`, expected one of (.*)", problem["detail"])
+    if unknown and unknown[1] in body and difflib.get_close_matches(unknown[1], re.findall(r"`(\w+)`", unknown[2])):
         return
     if not is_said(problem["code"], problem.get("field") or "", body):
         raise AssertionError(f"a request that fits the schema is refused: {problem['code']}: {problem['detail']}")

@@ -58,7 +58,8 @@ async def run(scenarios: list[Scenario], setup: Setup, folder: Path) -> tuple[in
         own = folder / f"incident-{number}"
         own.mkdir()
         policy = own / "policy.toml"
-        policy.write_text("[policy.incident]\n" + "".join(f"{n} = {json.dumps(v)}\n" for n, v in fields.items()))
+        lines = (f"{name} = {json.dumps(value)}\n" for name, value in fields.items() if value is not None)
+        policy.write_text("[policy.incident]\n" + "".join(lines))
         # A gateway shows through the mount `plain` that it is ready.
         names = ("plain", each.written["request"]["path"].split("/")[1])
         mounts = {name: MOUNTS[name] | setup.options for name in names}

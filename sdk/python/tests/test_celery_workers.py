@@ -2,7 +2,9 @@
 
 # pyright: reportMissingTypeStubs=false
 
+import base64
 import contextlib
+import json
 import os
 import re
 import signal
@@ -51,8 +53,11 @@ def test_a_stop_under_load_holds_no_key(queue: Queue, store: str, client: Client
         eventually(lambda: len(list(client.list_keys(state="completed"))) >= 10)
         process.terminate() if stop == "SIGTERM" else os.killpg(process.pid, signal.SIGINT)
         process.wait(LIMIT)
-    states, waiting = [key.state for key in client.list_keys()], queue.redis.llen("celery")
-    assert (set(states), waiting > 0, len(states) + waiting) == ({"completed"}, True, 500)
+    keys, messages = list(client.list_keys()), queue.redis.lrange("celery", 0, -1)
+    waiting = {json.loads(base64.b64decode(json.loads(message)["body"]))[0][0]["id"] for message in messages}
+    # A message whose acknowledgement the stop has overtaken is both done and waiting. Its next delivery is a replay.
+    done = {int(key.key.rpartition(":")[2]) for key in keys}
+    assert ({key.state for key in keys}, bool(waiting), done | waiting) == ({"completed"}, True, set(range(500)))
 
 
 def test_a_broken_worker_leaves_the_backlog_to_the_healthy_ones(

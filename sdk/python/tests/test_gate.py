@@ -274,7 +274,8 @@ def test_a_renewal_gets_past_connections_that_hang() -> None:
     async def renew() -> Finding | None:
         runtime, node, ended = TaskRuntime(Network(None, 2, 512)), Node("http://a"), asyncio.Event()
         last = node.last_look = Look(runtime.now())
-        last.finding, last.ended_at = Finding.SILENT, runtime.now()
+        # A finding stands for as long as its look has taken, and this one must not.
+        last.finding, last.ended_at = Finding.SILENT, last.began_at
         look = Looks(runtime, 0.5, ask).find(node)
         look.waiters.add(ended.set)
         await ended.wait()
