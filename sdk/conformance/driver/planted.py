@@ -132,7 +132,7 @@ def _forgets(does: str) -> Bug:
 
 def _stores(does: str, status: int) -> Bug:
     """A response with this status is stored, whatever has happened."""
-    response = {"status": status, "headers": [], "body_base64": ""}
+    response: Object = {"status": status, "headers": [], "body_base64": ""}
     return _ended(does, disposition="stored", response=response, interruption=None, exception=None)
 
 
