@@ -131,6 +131,11 @@ impl Ending {
                 tokio::time::sleep(pause.saturating_add(requested.unwrap_or_default())).await;
             }
         };
-        with_keepalive(grant, limit, reporting).await
+        // An Extend that is sent beside the call may overtake it, and replace the lease that the ending has set.
+        let mut reporting = std::pin::pin!(reporting);
+        match tokio::time::timeout(grant.remaining() / 2, &mut reporting).await {
+            Ok(decided) => decided,
+            Err(_) => with_keepalive(grant, limit, reporting).await,
+        }
     }
 }

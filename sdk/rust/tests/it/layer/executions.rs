@@ -398,3 +398,15 @@ async fn a_late_grant_is_not_executed() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn an_extension_that_is_due_does_not_overtake_the_ending() -> anyhow::Result<()> {
+    let bench = Bench::new(rules()).await?;
+    bench.region.lease(60_000);
+    bench.region.remaining_lease(30_000);
+    bench.region.fault(1, Fault::Slow(Duration::from_millis(100)));
+    bench.send(|_| std::future::ready(answer(500, &[], full("failed"))), post("k", "{}")).await?;
+    let calls: Vec<_> = bench.region.received().into_iter().map(|arrived| arrived.call).collect();
+    ensure!(matches!(calls[..], [Call::Reserve(_), Call::End(_)]), "{calls:?}");
+    Ok(())
+}
