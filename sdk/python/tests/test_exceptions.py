@@ -7,7 +7,7 @@ import contextlib
 import email.message
 import json
 import urllib.error
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 import botocore.exceptions
@@ -20,6 +20,8 @@ import stripe
 import werkzeug.exceptions
 import werkzeug.test
 from adapters import ADAPTERS, Script, Service, serve_asgi
+from starlette.background import BackgroundTask
+from starlette.responses import StreamingResponse
 from support import REQUEST, state_of
 
 from holdfast_client import (
@@ -123,6 +125,64 @@ def test_no_other_exception_releases_the_key(adapter: str, store: str, client: C
     }
     for key, (work, state) in cases.items():
         assert (service.post(Script(work=work), key).status, state_of(client, key)) == (500, state)
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("webhook", [None, UnverifiedWebhook("shop", header="idempotency-key")])
+def test_an_error_of_release_for_lets_the_retry_run(adapter: str, webhook: Any, store: str, client: Client) -> None:
+    service = Service(adapter, store, client, webhook=webhook, rules=Rules(wait=0), release_for=ConnectionError)
+    first = service.post(Script(work=raising(ConnectionRefusedError())))
+    assert (first.status, first.header("idempotency-outcome"), service.post(Script()).status) == (500, None, 201)
+    assert [each and each.possible_duplicate for each in service.executions] == [False] * 2
+
+
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_release_for_yields_to_what_knows_more(adapter: str, store: str, client: Client) -> None:
+    service = Service(adapter, store, client, rules=Rules(on_failure="lapse"), release_for=ConnectionError)
+    cases: dict[str, tuple[Callable[[Any], object], str]] = {
+        "other": (raising(TimeoutError()), "held"),
+        "inner": (lambda _: client.run("mail", REQUEST, raising(ConnectionError())), "held"),
+        "lapses": (raising(ConnectionError(), "lapses"), "held"),
+        "stored": (raising(ConnectionError(), "stored"), "completed"),
+    }
+    for key, (work, state) in cases.items():
+        assert (service.post(Script(work=work), key).status, state_of(client, key)) == (500, state)
+
+
+@pytest.mark.parametrize("is_around", [False, True])
+@pytest.mark.parametrize("path", ["/handled", "/fallback", "/commit", "/task", "/stream"])
+def test_release_for_applies_only_in_place_of_a_response(
+    client: Client, store: str, is_around: bool, path: str
+) -> None:
+    def fail() -> Any:
+        raise ConnectionError
+
+    def refuse() -> None:
+        raise ConnectionRefusedError
+
+    def session() -> Iterator[None]:
+        yield
+        fail()
+
+    def answer(*_: object) -> fastapi.Response:
+        return fastapi.Response(b"sorry", 502 if path == "/handled" else 200)
+
+    app: Any = fastapi.FastAPI()
+    app.add_exception_handler(ConnectionRefusedError, answer)
+    app.post("/handled")(refuse)
+    app.post("/fallback")(refuse)
+    app.post("/commit", dependencies=[fastapi.Depends(session)])(lambda: "charged")
+    app.post("/task")(lambda: fastapi.Response(b"declined", 402, background=BackgroundTask(fail)))
+    app.post("/stream")(lambda: StreamingResponse(fail() for _ in "x"))
+    own = AsyncClient(store, tenant=client.tenant)
+    if is_around:
+        app = asgi.IdempotencyMiddleware(app, own, release_for=ConnectionError)
+    else:
+        app.add_middleware(asgi.IdempotencyMiddleware, client=own, release_for=ConnectionError)
+    asyncio.run(serve_asgi(app, path, KEY, b""))
+    assert state_of(client, "k") == {"/handled": "released", "/stream": "held"}.get(path, "completed")
 
 
 @pytest.mark.parametrize("framework", ["flask", "fastapi", "around fastapi"])

@@ -34,6 +34,7 @@ WRONG: list[dict[str, Any]] = [
     {"max_protected": -1},
     {"record_limit": "5"},
     {"pages": "/errors/\n"},
+    {"release_for": OSError()},
     {"leese": 1},
 ]
 

@@ -116,12 +116,36 @@ for (const [name, service] of Object.entries(SERVICES)) {
       [() => client.run(newKey(), 1, throwing(new NotNow())) as Promise<never>, "held"],
       [throwing(new NotNow(), "lapses"), "held"],
       [throwing(new Error("it fails"), "stored"), "completed"],
+      [throwing(new TypeError()), "held"],
+      [() => client.run(newKey(), 1, throwing(new RangeError())) as Promise<never>, "held"],
+      [throwing(new RangeError(), "lapses"), "held"],
+      [throwing(new RangeError(), "stored"), "completed"],
     ];
     for (const [handler, state] of cases) {
-      const host = await service(client, handler, { reportTraffic: false, rules: { onFailure: "lapse" } });
+      const rules = { onFailure: "lapse" } as const;
+      const host = await service(client, handler, { reportTraffic: false, rules, releaseFor: [RangeError] });
       const key = newKey();
       const { status } = await fetch(`http://${host}`, { method: "POST", headers: { "idempotency-key": key } });
       assert.deepEqual([status, (await client.lookup("default", key))?.state], [500, state]);
+    }
+  });
+
+  test(`${name}: an error of releaseFor lets the retry run`, async () => {
+    // A pool may reject several requests with one object.
+    const refused = new RangeError("refused");
+    for (const options of [
+      { releaseFor: [RangeError] },
+      { releaseFor: (error: Error) => error === refused, webhook: { receiver: "shop", header: "idempotency-key" } },
+    ]) {
+      const flags: unknown[] = [];
+      const handler = () => (flags.push(currentExecution()?.possibleDuplicate) < 3 ? throwing(refused)() : 201);
+      const host = await service(client, handler, { ...options, reportTraffic: false, rules: { waitMs: 0 } });
+      const init = { method: "POST", headers: { "idempotency-key": newKey() } };
+      for (const expected of [500, 500, 201]) {
+        const { status, headers } = await fetch(`http://${host}`, init);
+        assert.deepEqual([status, headers.get("idempotency-outcome")], [expected, null]);
+      }
+      assert.deepEqual(flags, [false, false, false]);
     }
   });
 
@@ -133,6 +157,9 @@ for (const [name, service] of Object.entries(SERVICES)) {
       { rules: "strict" },
       { rules: async () => ({}) },
       { onVerdict: "log" },
+      { releaseFor: RangeError },
+      { releaseFor: ["ECONNREFUSED"] },
+      { releaseFor: async () => true },
       { webhook: { sender: "stripe", secrets: ["a"] } },
     ];
     for (const options of wrong) await assert.rejects(async () => service(client, () => 200, options), TypeError);

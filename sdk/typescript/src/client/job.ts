@@ -192,14 +192,29 @@ function factsOfError(
   };
 }
 
+/** Whether `releaseFor` of a middleware names an error. That of an inner job says nothing about the request. */
+export function namesOwnError(
+  client: StoreClient,
+  releaseFor: ErrorFilter | undefined,
+  error: unknown,
+  startedAt: number,
+): boolean {
+  if (!matches(client, releaseFor, error)) return false;
+  return !(isSpent(Object(error), startedAt) || hasEndedJobSince(Object(error), startedAt));
+}
+
+function hasEndedJobSince(error: object, time: number): boolean {
+  return (endedAt.get(error) ?? Number.NEGATIVE_INFINITY) >= time;
+}
+
 /**
  * Records that `error` ends a job, and returns whether it has ended another while this one ran. An order may have
  * charged a card before its inner job fails to reach the mail server, so that error must not release the order's key.
  */
 function hasEndedInnerJob(error: object, startedAt: number): boolean {
-  const before = endedAt.get(error);
+  const hasEnded = hasEndedJobSince(error, startedAt);
   endedAt.set(error, performance.now());
-  return before !== undefined && before >= startedAt;
+  return hasEnded;
 }
 
 /** A filter that fails matches nothing, so that the caller still gets the error of the effect. */

@@ -2,7 +2,7 @@
 
 import { type Ended, type Ending, isUnsettled } from "../client/ending.js";
 import type { Grant } from "../client/grant.js";
-import { isSpent } from "../client/job.js";
+import { isSpent, namesOwnError } from "../client/job.js";
 import { ENVELOPE_REFUSED, type Keepalive, type LeaseOptions } from "../client/lease.js";
 import type { Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
@@ -92,6 +92,9 @@ export class Completion {
       if (status === 500) return this.#answerNotNow(thrown);
       this.#execution.setDisposition("released");
     }
+    const { client, releaseFor } = this.#context.shared;
+    if (status >= 400 && !this.#execution.chosen && namesOwnError(client, releaseFor, thrown, this.#startedAt))
+      this.#execution.setDisposition("released");
     return response ? this.#endWithResponse(response) : this.#endWithoutResponse();
   }
 

@@ -91,6 +91,7 @@ export class Middleware<Request extends object> implements Settling {
       contracts,
       pages,
       challenge,
+      releaseFor: options.releaseFor,
       idHeaders: this.#source?.headers ?? [],
       logFailure: (message, fields) => this.#logFailure(message, fields),
       ...times,
@@ -279,7 +280,8 @@ export class Middleware<Request extends object> implements Settling {
 }
 
 /** Throws at the start for what would otherwise fail every request, or be ignored. */
-function checkTypes({ tenant, endpoint, scope, caller, rules, onVerdict }: MiddlewareOptions<never>): void {
+function checkTypes(options: MiddlewareOptions<never>): void {
+  const { tenant, endpoint, scope, caller, rules, onVerdict, releaseFor } = options;
   const isAbsentOrFunction = (value: unknown) => value === undefined || typeof value === "function";
   for (const [name, value] of Object.entries({ tenant, endpoint }))
     if (!isAbsentOrFunction(value) && (typeof value !== "string" || !value))
@@ -290,7 +292,11 @@ function checkTypes({ tenant, endpoint, scope, caller, rules, onVerdict }: Middl
   if (!isAbsentOrFunction(rules) && typeof rules !== "object")
     throw new TypeError('rules is not valid: pass an object such as { stage: "strict" }, or a function');
   if (!isAbsentOrFunction(onVerdict)) throw new TypeError("onVerdict is not valid: pass a function");
-  for (const [name, value] of Object.entries({ endpoint, rules }))
+  const filters: readonly unknown[] = Array.isArray(releaseFor) ? releaseFor : [releaseFor];
+  const isBareClass = typeof releaseFor === "function" && releaseFor.prototype instanceof Error;
+  if (isBareClass || !filters.every(isAbsentOrFunction))
+    throw new TypeError("releaseFor is not valid: pass a list of classes, or a function of the error");
+  for (const [name, value] of Object.entries({ endpoint, rules, releaseFor }))
     if (value?.constructor.name === "AsyncFunction")
       throw new TypeError(`${name} is an async function, which the middleware does not await: omit async`);
 }

@@ -1,5 +1,6 @@
 // Options of the middleware, the same for every framework.
 
+import type { ErrorFilter } from "../client/job.js";
 import type { ResponseStatus } from "../http/headers.js";
 import type { KeyOptions } from "../http/key-source.js";
 import type { Refusal } from "../http/refusals.js";
@@ -57,6 +58,8 @@ export interface MiddlewareOptions<Request> {
     | RuleOptions
     | ((subject: { tenant: string | undefined; endpoint: string; request: Request }) => RuleOptions)
     | undefined;
+  /** Errors which mean that a handler has executed nothing: the key is released, and the retry runs without a flag. */
+  releaseFor?: ErrorFilter | undefined;
   /** The methods for which a stage requires a key. Other writes are protected if they have one. Default: POST and PATCH. */
   methods?: readonly string[] | undefined;
   /** The URL prefix of the error pages, for `type` and `Link`. Default: `/errors/`. */

@@ -1,5 +1,6 @@
 // One request with its endpoint and rules: what every stage of its processing needs.
 
+import type { ErrorFilter } from "../client/job.js";
 import type { Outcome, StoreClient } from "../client/store-client.js";
 import type { Envelope, HomeEpoch, Replay, Reserve } from "../client/types.js";
 import { replayedCookies } from "../http/cookies.js";
@@ -37,6 +38,7 @@ export interface Shared {
   contracts: ContractCache;
   pages: string;
   challenge: string | undefined;
+  releaseFor: ErrorFilter | undefined;
   requestLimitMs: number;
   silenceMs: number;
   recordLimitMs: number;

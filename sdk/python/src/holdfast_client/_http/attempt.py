@@ -88,6 +88,8 @@ class Attempt:
         """A 500 is the framework's page for an unhandled exception. It may show a traceback, and is not stored."""
         self.not_now: NotNow | None = None
         """With this exception the application has stated that it did nothing. That of an inner job does not count."""
+        self._is_cause_named = False
+        """`release_for` names the exception that the response is made from."""
         self.is_stored = False
         """Every retry gets the response, and is not told that its outcome is unknown."""
         self._started_ns = time.perf_counter_ns()
@@ -113,12 +115,12 @@ class Attempt:
 
     def note_exception(self, error: BaseException | None, *, has_responded: bool = False) -> None:
         """The application has not handled this exception. If it `has_responded` before, that response stands."""
-        self.note_cause(error)
+        self.note_cause(error, has_responded=has_responded)
         self._answer = exceptions.answer_of(error, self._shared.pages)
         self.has_raised = self._answer is None
         self._has_error_page = self.has_raised and not has_responded
 
-    def note_cause(self, error: BaseException | None) -> None:
+    def note_cause(self, error: BaseException | None, *, has_responded: bool = False) -> None:
         """The response may be made from this exception, and so may have the status of another service."""
         self._effects.received |= exceptions.received_statuses(error)
         if error is not None:
@@ -126,6 +128,10 @@ class Attempt:
         may_release = self.execution.disposition in (None, "released") or self._effects.is_lapse_implied
         if isinstance(error, NotNow) and may_release and not jobs.is_spent(error, self._started_ns):
             self.not_now = error
+        # A background task or a commit fails after the handler has done its work.
+        if error is not None and not (has_responded or self.execution.is_finished):
+            named = self._shared.named_errors
+            self._is_cause_named = named.disposition(self.execution, error, self._started_ns) == "released"
 
     def break_off(self) -> None:
         """The body of the response will not end. The application may do its work while it writes that."""
@@ -223,7 +229,9 @@ class Attempt:
                 # An exception stops no other task or thread.
                 ending.exception, ending.may_continue = self._exception_type, True
         ending.kind, ending.grace = self._reservation.kind, execution.grace
-        ending.disposition = "released" if self.not_now and response.status >= 400 else execution.disposition
+        is_named = self._is_cause_named and execution.disposition is None and not self._has_broken_off
+        did_nothing = (self.not_now or is_named) and response.status >= 400
+        ending.disposition = "released" if did_nothing else execution.disposition
         ending.received_statuses = tuple(effects.received)
         ending.recoverable = effects.has_receipt or bool(effects.saga and ending.exception)
         return ending

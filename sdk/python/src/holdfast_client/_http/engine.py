@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 
 from .._core.ending import WorkKind
 from .._core.grant import KeepAlive
+from .._core.named_errors import NamedErrors
 from .._core.runtime import PerProcess, log
 from .._core.store import Reservation, Store
 from ..errors import StoreError
@@ -96,6 +97,7 @@ class Shared:
         self.pages = options.get("pages", problems.PAGES)
         self.challenge = options.get("challenge", problems.CHALLENGE)
         self.on_verdict = options.get("on_verdict")
+        self.named_errors = NamedErrors.of_middleware(options.get("release_for", ()))
         self.request_limit = options.get("request_limit", 30.0)
         self.buffer_idle_timeout = options.get("buffer_idle_timeout", 1.0)
         self.record_limit = options.get("record_limit", 5.0)

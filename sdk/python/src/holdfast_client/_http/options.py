@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
+from .._core.named_errors import ErrorClasses, NamedErrors
 from ..errors import StoreError
 from .key_sources import BodyKey, FormKey, HeaderKey
 from .rules import Rules, Stage
@@ -47,6 +48,8 @@ class Options(TypedDict, total=False):
     """Where the key is, or a function of the request that returns that. Default: the header of the profile."""
     webhook: Webhook | UnverifiedWebhook | Callable[[Any], Webhook | UnverifiedWebhook | None] | None
     """Who sends all requests, or a function of the request that returns that. `key` applies to other requests."""
+    release_for: ErrorClasses
+    """Exceptions which prove that a handler has executed nothing. They release the key, so the retry has no flag."""
     methods: Collection[str]
     """The methods that may require a key. Default: POST and PATCH. Other writes are protected if they have a key."""
     pages: str
@@ -77,6 +80,7 @@ def check_options(tenant: object, endpoint: object, options: Options) -> None:
     """Raises at the start for what would otherwise fail every request."""
     if unknown := options.keys() - Options.__optional_keys__:
         raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(Options.__optional_keys__)}")
+    NamedErrors(options.get("release_for", ()), ())
     for name, value in {"tenant": tenant, "endpoint": endpoint, **options}.items():
         if inspect.iscoroutinefunction(value):
             raise TypeError(f"{name} is an async function, which the middleware does not await: pass a def")

@@ -39,6 +39,11 @@ public final class ExecutionState {
         return spent.contains(error);
     }
 
+    /** Whether {@code releaseFor} names the exception. That releases one key: the key of the innermost execution. */
+    public boolean statesNoEffect(List<Class<? extends Throwable>> releaseFor, Throwable error) {
+        return releaseFor.stream().anyMatch(type -> type.isInstance(error)) && !isSpent(error);
+    }
+
     /** The work begins again under the same grant. */
     public void markRepeated() {
         isRepeated = true;

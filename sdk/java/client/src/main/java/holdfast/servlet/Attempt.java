@@ -78,6 +78,13 @@ final class Attempt {
         thrown = error instanceof ServletException && error.getCause() != null ? error.getCause() : error;
     }
 
+    /** The caller gets an error in place of a response, and no asynchronous work goes on. */
+    void releaseIfNamed() {
+        if (execution.disposition().isEmpty() && execution.state().statesNoEffect(rules.options().releaseFor, thrown)) {
+            execution.setDisposition(Disposition.RELEASED);
+        }
+    }
+
     /** An exception has left the application, and no asynchronous work goes on. */
     void markEndedByException() {
         hasEndedByException = true;

@@ -6,6 +6,7 @@ import holdfast.internal.Tasks;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.AsyncEvent;
 import jakarta.servlet.AsyncListener;
+import jakarta.servlet.DispatcherType;
 import jakarta.servlet.FilterChain;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.ServletRequest;
@@ -80,6 +81,9 @@ final class Exchange implements AsyncListener {
                 if (!mayContinue) {
                     attempt.markEndedByException();
                 }
+                if (status != null && !recorder.response().isCommitted()) {
+                    releaseIfNamed(request);
+                }
                 recorder.fail(status);
             }
             end(status == null ? null : new Shadow.Seen(status, List.of(), e));
@@ -97,6 +101,9 @@ final class Exchange implements AsyncListener {
             Thrown.receivedStatuses(caught).forEach(attempt.execution().state()::noteReceived);
             attempt.noteThrown(caught);
             recorder.noteCaught();
+            if (response.getStatus() >= 400 && !recorder.hasBegun() && !request.isAsyncStarted()) {
+                releaseIfNamed(request);
+            }
         }
         if (asyncStarts.get() != startsBefore) {
             return;
@@ -156,6 +163,13 @@ final class Exchange implements AsyncListener {
     @Override
     public void onStartAsync(AsyncEvent event) {
         // Each start adds this listener anew.
+    }
+
+    /** An exception of the error page says nothing about what the handler has executed. */
+    private void releaseIfNamed(ServletRequest request) {
+        if (request.getDispatcherType() != DispatcherType.ERROR) {
+            attempt.releaseIfNamed();
+        }
     }
 
     private void finish() throws IOException {

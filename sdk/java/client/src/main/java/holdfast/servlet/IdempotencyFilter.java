@@ -20,6 +20,7 @@ import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.Arrays;
+import java.util.List;
 import java.util.Locale;
 import java.util.Optional;
 import java.util.Set;
@@ -207,6 +208,17 @@ public final class IdempotencyFilter implements Filter {
          */
         public Builder repeatable() {
             options.isRepeatable = true;
+            return this;
+        }
+
+        /**
+         * Names the exceptions which mean that a handler has executed nothing. They release the key, so the retry runs
+         * without a flag. The filter does not see transactions: name none after which one commits.
+         */
+        @SafeVarargs
+        @SuppressWarnings("varargs") // List.of copies the array.
+        public final Builder releaseFor(Class<? extends Throwable>... types) {
+            options.releaseFor = List.of(types);
             return this;
         }
 

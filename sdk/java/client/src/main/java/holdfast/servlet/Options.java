@@ -2,6 +2,7 @@ package holdfast.servlet;
 
 import jakarta.servlet.http.HttpServletRequest;
 import java.time.Duration;
+import java.util.List;
 import java.util.Set;
 import java.util.function.Function;
 import java.util.function.Predicate;
@@ -22,6 +23,7 @@ final class Options implements Cloneable {
     Set<String> methods = Set.of("POST", "PATCH");
     Profile profile = Profile.DEFAULT;
     OnFailure onFailure = OnFailure.POLICY;
+    List<Class<? extends Throwable>> releaseFor = List.of();
     Stage stage;
     Duration lease;
     Duration retention;

@@ -114,10 +114,8 @@ final class IdempotentMethod {
         refuseIf(result != null && isLazy(result.getClass()), LAZY);
     }
 
-    /** An exception releases one key: that of the innermost job. */
     boolean statesNoEffect(Throwable error, Execution execution) {
-        return Arrays.stream(options.releaseFor()).anyMatch(type -> type.isInstance(error))
-                && !execution.state().isSpent(error);
+        return execution.state().statesNoEffect(List.of(options.releaseFor()), error);
     }
 
     void warn(String problem) {

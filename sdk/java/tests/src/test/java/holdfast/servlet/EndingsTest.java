@@ -9,8 +9,10 @@ import static org.assertj.core.api.Assertions.catchThrowable;
 import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
+import holdfast.Fingerprint;
 import holdfast.HoldfastClient;
 import holdfast.KeyRecord;
+import holdfast.Reservation;
 import holdfast.junit.HoldfastExtension;
 import holdfast.spring.IdempotencyKeyInterceptor;
 import holdfast.support.Jobs;
@@ -20,6 +22,8 @@ import holdfast.support.Upload;
 import holdfast.support.Waiting;
 import jakarta.servlet.http.HttpServletRequest;
 import java.io.IOException;
+import java.net.ConnectException;
+import java.net.SocketException;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
@@ -31,8 +35,10 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.web.client.RestClient;
+import org.springframework.web.servlet.DispatcherServlet;
 
 /** The endings that the conformance suite cannot script. */
 @ExtendWith(HoldfastExtension.class)
@@ -126,6 +132,45 @@ class EndingsTest {
         })) {
             catchThrowable(() -> service.post("/", "k", BODY));
             assertThat(describe(service.post("/", "k", BODY))).isEqualTo("201 executed ");
+        }
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "thrown, RELEASED",
+        "handled as 502, RELEASED",
+        "handled as 200, COMPLETED",
+        "of another class, COMPLETED",
+        "with a disposition, COMPLETED",
+        "of an inner job, COMPLETED",
+        "after a flush, HELD"
+    })
+    void releaseForAppliesOnlyInPlaceOfAResponse(String failure, KeyRecord.State state, HoldfastClient client)
+            throws Exception {
+        var refused = new ConnectException();
+        ProtectedServlet.Handler handler = (request, response) -> {
+            switch (failure) {
+                case "handled as 502", "handled as 200" -> {
+                    request.setAttribute(DispatcherServlet.EXCEPTION_ATTRIBUTE, refused);
+                    response.setStatus(failure.endsWith("200") ? 200 : 502);
+                    return;
+                }
+                case "of another class" -> throw new IOException();
+                case "with a disposition" -> Execution.current().orElseThrow().setDisposition(Disposition.STORED);
+                case "of an inner job" ->
+                    client.run(Reservation.of("mail", Fingerprint.ofJson("1")), inner -> {
+                        inner.setDisposition(Disposition.RELEASED);
+                        throw refused;
+                    });
+                case "after a flush" -> response.flushBuffer();
+                default -> {}
+            }
+            throw refused;
+        };
+        var filter = IdempotencyFilter.builder(client).releaseFor(SocketException.class);
+        try (var service = new ProtectedServlet(folder, handler, filter.build())) {
+            catchThrowable(() -> service.post("/", "k", BODY));
+            assertThat(Jobs.state(client, "k")).isEqualTo(state);
         }
     }
 
