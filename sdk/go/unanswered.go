@@ -147,7 +147,7 @@ func (u *unanswered) hasTargetOf(r *http.Request) bool {
 func isFinal(response *http.Response, isRetry bool) bool {
 	header, status := response.Header, response.StatusCode
 	switch {
-	case header.Get("Idempotency-Outcome") == unknownOutcome:
+	case header.Get("Idempotency-Outcome") == unknownOutcome || Verdict(header.Get("Idempotency-Status")) == Unknown:
 		return false
 	// The key would replay it, even to a request whose credentials were corrected.
 	case status == http.StatusForbidden && isStored(header):
@@ -157,7 +157,7 @@ func isFinal(response *http.Response, isRetry bool) bool {
 		return !isRetry
 	case isStored(header):
 		return true
-	case status >= 500 || isTemporary(response) || Verdict(header.Get("Idempotency-Status")) == Unknown:
+	case status >= 500 || isTemporary(response):
 		return false
 	// The 409s of Holdfast have this header, and after each of them a new key could repeat the work.
 	default:

@@ -34,6 +34,8 @@ func TestARepeatedRequestTakesOverTheKeyOfOneWithoutAFinalAnswer(t *testing.T) {
 		"a denied retry":    {[]any{io.EOF, 403}, []string{"7", "7", "7"}, true},
 		"a stored denial":   {[]any{io.EOF, "403\nIdempotency-Status: replayed"}, []string{"7", "7", "7"}, false},
 		"a stored 401":      {[]any{io.EOF, "401\nIdempotency-Status: replayed"}, []string{"7", "7", "7"}, true},
+		"a held denial":     {[]any{"403\nIdempotency-Status: unknown"}, []string{"7", "7"}, true},
+		"a held 402":        {[]any{"402\nIdempotency-Status: unknown"}, []string{"7", "7"}, true},
 		"a denial":          {[]any{403}, []string{"7", "7"}, false},
 		"two equal orders":  {[]any{201}, []string{"7", "7"}, false},
 		"after its answer":  {[]any{io.EOF, 201}, []string{"7", "7", "7"}, false},

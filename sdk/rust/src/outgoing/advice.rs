@@ -29,7 +29,11 @@ pub(super) fn is_open(status: StatusCode, headers: &HeaderMap) -> bool {
     let is_in_progress = matches!(status.as_u16(), 409 | 423) && headers.contains_key(RETRY_AFTER);
     // A stored failure is no answer either: under a new key its work could happen twice.
     let is_failure = status.is_server_error() || status == StatusCode::REQUEST_TIMEOUT;
-    is_in_progress || is_failure || headers.contains_key("idempotency-outcome") || is_held
+    // A provider's 402 that the service passes on is a failure too. The first header says that it is stored, the
+    // second that its key is held.
+    let is_unknown =
+        headers.contains_key("idempotency-outcome") || single_header(headers, "idempotency-status") == Some("unknown");
+    is_in_progress || is_failure || is_unknown || is_held
 }
 
 /// Every resend gets the same response.
@@ -62,6 +66,16 @@ mod tests {
                 lines.split_once(": ").map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
             let delay = retry_delay(StatusCode::from_u16(status).unwrap(), &line.into_iter().collect(), 1_000);
             assert_eq!(delay, seconds.map(Duration::from_secs), "{status} {lines}");
+        }
+    }
+
+    #[test]
+    fn a_response_whose_key_is_held_is_open_with_any_status() {
+        for status in [StatusCode::UNAUTHORIZED, StatusCode::PAYMENT_REQUIRED, StatusCode::FORBIDDEN] {
+            for (value, expected) in [("unknown", true), ("executed", false)] {
+                let line = (HeaderName::from_static("idempotency-status"), value.parse().unwrap());
+                assert_eq!(is_open(status, &HeaderMap::from_iter([line])), expected, "{status} {value}");
+            }
         }
     }
 }
