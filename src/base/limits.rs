@@ -2,6 +2,7 @@
 
 mod background;
 mod callers;
+mod checks;
 mod console;
 mod drill;
 mod inventory;
@@ -21,6 +22,7 @@ use std::ops::RangeInclusive;
 
 pub use self::background::*;
 pub(crate) use self::callers::*;
+pub(crate) use self::checks::*;
 pub(crate) use self::console::*;
 pub(crate) use self::drill::*;
 pub(crate) use self::inventory::*;

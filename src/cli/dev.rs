@@ -69,6 +69,10 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "CLASS", default_value_t = Severity::High)]
     severity: Severity,
 
+    /// File with the checks that the node may call, in TOML
+    #[arg(long, value_name = "FILE")]
+    checks_file: Option<PathBuf>,
+
     /// Fingerprint version of new keys: 1 or 2. Without it: 2
     #[arg(long, value_name = "VERSION")]
     fingerprint_version: Option<u64>,
@@ -106,6 +110,7 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         console: dev.console.or_else(|| (!dev.insecure).then(|| ConsoleMode::Act.to_string())),
         severity: Some(dev.severity.to_string()),
         fingerprint_version: dev.fingerprint_version,
+        checks_file: dev.checks_file,
         log: Some(dev.log),
         // No load balancer has to notice the end of a node for development.
         linger_ms: Some(0),

@@ -77,6 +77,10 @@ pub(crate) struct Gateway {
     #[arg(long, value_name = "CLASS", default_value_t = Severity::High, requires = "embedded")]
     severity: Severity,
 
+    /// File with the checks that the embedded store may call, in TOML
+    #[arg(long, value_name = "FILE", requires = "embedded")]
+    checks_file: Option<PathBuf>,
+
     /// Only check the settings: exits with 0 and prints the routes, or exits with 2 and prints all errors. Opens no
     /// port and no connection
     #[arg(long)]
@@ -132,6 +136,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
             console: Some(if flags.store_listen.is_some() { ConsoleMode::Act } else { ConsoleMode::Off }.to_string()),
             severity: Some(flags.severity.to_string()),
             fingerprint_version: flags.fingerprint_version,
+            checks_file: flags.checks_file.clone(),
             // Nobody could raise a lower limit here, so only routes and policies limit the responses.
             max_envelope_body_bytes: Some(crate::base::limits::MAX_ENVELOPE_BODY_BYTES as u64),
             ..Settings::default()

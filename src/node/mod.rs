@@ -70,6 +70,7 @@ use crate::rules::cluster_config::state::AllowedTenants;
 use crate::rules::cluster_config::version::ClusterVersion;
 use crate::serving::api::health_port::NodeHealth;
 use crate::serving::api::{self, ApiListeners, ApiSettings};
+use crate::serving::checks;
 use crate::serving::console::{self, ConsoleSettings};
 use crate::serving::issuers::Issuers;
 use crate::storage::codec::pb;
@@ -484,6 +485,7 @@ fn start_tasks(
         sender.send_replace(Some(region_bootstrap::wait_for_removal(known, replies).await));
     });
     tasks.spawn(verdict_watch::run(router.clone()).boxed());
+    tasks.spawn(checks::run(router.clone(), settings.checks_file.clone(), settings.max_envelope_body_bytes).boxed());
     protection::start(router, cluster, store, settings.scrub_interval, tasks);
     let (missing, sender) = (protection::wait_for_missing_root_key(router.clone()), refuse.clone());
     tasks.spawn(async move {

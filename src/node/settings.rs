@@ -43,6 +43,8 @@ pub struct NodeSettings {
     pub console_hosts: Vec<String>,
     /// The issuers whose JWTs identify callers.
     pub issuers: Vec<IssuerSettings>,
+    /// The file with the checks that the node may call. The node reads it again while it runs.
+    pub checks_file: Option<PathBuf>,
     /// The node number, unique in the cluster and never reused.
     pub node_id: u64,
     /// How the node gets its cluster.

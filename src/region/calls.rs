@@ -194,6 +194,8 @@ pub(crate) struct ExtendCall {
     pub lease_ms: u32,
     /// Why the attempt has ended without an outcome, if it has.
     pub cause: Option<Box<str>>,
+    /// None of the attempt's work goes on, so the answer of a check about it is final.
+    pub has_ended: bool,
 }
 
 /// Stores a checkpoint with a grant.

@@ -291,7 +291,7 @@ async fn a_follower_replays_what_is_completed_if_the_caller_has_not_seen_more() 
     let extend = node
         .region
         .keys()
-        .extend(&ExtendCall { grant: grant.clone(), lease_ms: 100, cause: None }, test_deadline())
+        .extend(&ExtendCall { grant: grant.clone(), lease_ms: 100, cause: None, has_ended: false }, test_deadline())
         .await;
     assert_eq!(extend.unwrap_err(), Failure::NotLeader { leader: Some(LEADER) }, "a follower does not verify tokens");
 }
@@ -302,7 +302,7 @@ async fn a_repeated_rotation_keeps_the_tokens_of_running_grants_valid() {
     let node = Fixture::sole_voter().await;
     let placed = node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let grant = GrantCall { key: key("a"), token: token(&placed.outcome) };
-    let extend = ExtendCall { grant, lease_ms: 60_000, cause: None };
+    let extend = ExtendCall { grant, lease_ms: 60_000, cause: None, has_ended: false };
     let rotate = async |end_running| {
         node.region
             .admin()

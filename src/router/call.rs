@@ -293,7 +293,8 @@ impl Call for ExtendCall {
         let (tenant, key) = tenant_and_key(&self.grant.key);
         let (token, lease_ms) = (self.grant.token.clone(), self.lease_ms);
         let cause = self.cause.as_deref().unwrap_or_default().to_owned();
-        message(Message::Extend(v1::ExtendRequest { tenant, key, token, lease_ms, cause }))
+        let extend = message(Message::Extend(v1::ExtendRequest { tenant, key, token, lease_ms, cause }));
+        ForwardCall { attempt_ended: self.has_ended, ..extend }
     }
 
     fn parse_answer(answer: ForwardAnswer) -> Option<v1::ExtendResponse> {

@@ -232,6 +232,7 @@ fn event(event: HistoryEvent) -> v1::Event {
         EventKind::Adopted => "adopted",
         EventKind::Presumed => "presumed",
         EventKind::Kept => "kept",
+        EventKind::Undecided => "undecided",
     };
     v1::Event {
         at_unix_ms: event.at.unix_ms(),

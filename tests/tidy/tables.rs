@@ -5,7 +5,7 @@
 pub(crate) const FOLDERS: &[(&str, &[&[&str]])] = &[
     ("cli", &[&["cli"], &["settings"]]),
     ("node", &[&["node"]]),
-    ("serving", &[&["console"], &["api", "gateway"], &["issuers"], &["server"]]),
+    ("serving", &[&["console", "checks"], &["api", "gateway"], &["issuers"], &["server"]]),
     ("router", &[&["router"]]),
     ("region", &[&["region"]]),
     ("consensus", &[&["global_groups"], &["raft"], &["state_machine"], &["peers"]]),
@@ -65,6 +65,7 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("pulldown_cmark", &["console", "governance"]),
     ("hyper", &["api", "gateway", "issuers", "server", "cli"]),
     ("hyper_util", &["api", "gateway", "issuers", "server", "cli"]),
+    ("reqwest", &["checks"]),
     ("jsonwebtoken", &["issuers"]),
     (
         "tonic",
@@ -95,7 +96,7 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     // `settings` has it in its tests.
     ("anyhow", &["cli", "settings"]),
     ("rustix::time::clock_gettime", &["clock"]),
-    ("holdfast_client::proto", &["api", "console", "gateway", "cli", "router", "peers"]),
+    ("holdfast_client::proto", &["api", "checks", "console", "gateway", "cli", "router", "peers"]),
 ];
 
 /// Marks of unfinished work.

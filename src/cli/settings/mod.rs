@@ -202,6 +202,10 @@ pub(crate) struct Settings {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) accept_clock_jump: Option<bool>,
 
+    /// File with the URLs of the checks that this node may call, each with its tenants and its secret, in TOML
+    #[arg(long, env = "HOLDFAST_CHECKS_FILE", hide_env_values = true, value_name = "FILE")]
+    pub(crate) checks_file: Option<PathBuf>,
+
     /// File with root keys, one on each line in Base64. Responses and checkpoints are encrypted once all nodes have the
     /// same first key
     #[arg(long, env = "HOLDFAST_ROOT_KEY_FILE", hide_env_values = true, value_name = "FILE")]
@@ -329,6 +333,7 @@ impl Settings {
             drain_ms: self.drain_ms.or(other.drain_ms),
             min_free_disk_bytes: self.min_free_disk_bytes.or(other.min_free_disk_bytes),
             accept_clock_jump: self.accept_clock_jump.or(other.accept_clock_jump),
+            checks_file: self.checks_file.or(other.checks_file),
             root_key_file: self.root_key_file.or(other.root_key_file),
             root_key_command: self.root_key_command.or(other.root_key_command),
             scrub_interval_ms: self.scrub_interval_ms.or(other.scrub_interval_ms),

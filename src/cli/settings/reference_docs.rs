@@ -60,6 +60,7 @@ fn without_default(name: &str) -> &'static str {
         "console" => {
             "`act` with `auth = \"require\"`, else `read` on loopback, else `off`: see [the console](../guides/console.md)"
         }
+        "checks_file" => "none: no [checks](../guides/checks.md)",
         "issuers_file" => "none: no [JWTs](access.md#jwts)",
         "block_cache_bytes" | "write_buffer_bytes" | "background_threads" => {
             "[follows the machine](../guides/capacity.md#what-a-node-uses-of-its-machine)"

@@ -98,6 +98,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         security::resolve(&settings, addresses.listen, addresses.peer_listen)?;
     let (console, console_hosts) = security::console(&settings, addresses.listen, auth)?;
     let issuers = security::issuers(&settings)?;
+    let checks_file = security::checks_file(&settings)?;
     let health_listen = cluster_source::health_listen(&settings, &addresses, plan.as_ref())?;
     let requires_health_port = settings.health_listen.is_some();
     let origin = cluster_source::cluster_source(&settings, plan)?;
@@ -116,6 +117,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         console,
         console_hosts,
         issuers,
+        checks_file,
         node_id: bounded("node_id", settings.node_id)?,
         cluster_source: origin,
         on_lost_disk: parsed("on_lost_disk", settings.on_lost_disk)?,

@@ -8,6 +8,7 @@ use crate::base::tls::{PortTls, TlsFiles, TlsMode, TrustedCallers};
 use crate::cli::settings::resolve::{SettingsError, parsed, required};
 use crate::cli::settings::{MAX_FILE_BYTES, Settings};
 use crate::serving::api::AuthMode;
+use crate::serving::checks::file::AllowedChecks;
 use crate::serving::console::ConsoleMode;
 use crate::serving::issuers::IssuerSettings;
 
@@ -110,6 +111,13 @@ pub(super) fn issuers(settings: &Settings) -> Result<Vec<IssuerSettings>, Settin
         .map_err(|error| error.to_string())
         .and_then(|text| IssuerSettings::parse_all(&text))
         .map_err(|why| SettingsError::value("issuers_file", &path.to_string_lossy(), why))
+}
+
+/// The path of the checks file, if there is one. The node starts only with a valid one.
+pub(super) fn checks_file(settings: &Settings) -> Result<Option<PathBuf>, SettingsError> {
+    let Some(path) = &settings.checks_file else { return Ok(None) };
+    AllowedChecks::read(path).map_err(|why| SettingsError::value("checks_file", &path.to_string_lossy(), why))?;
+    Ok(Some(path.clone()))
 }
 
 fn client_tls(settings: &Settings) -> Result<PortTls, SettingsError> {

@@ -427,8 +427,8 @@ impl Group {
     }
 
     /// The waiting keys of each endpoint.
-    pub(crate) fn held_endpoints(&self, waiting: Waiting) -> Vec<HeldEndpoint> {
-        self.applied.held_endpoints(waiting)
+    pub(crate) fn held_endpoints(&self, waiting: Waiting, before: Option<LogTime>) -> Vec<HeldEndpoint> {
+        self.applied.held_endpoints(waiting, before)
     }
 
     /// Reads the applied votes of a regional group.

@@ -14,7 +14,7 @@ use crate::rules::reservation::command::{CommandKind, KeyVerdict};
 use crate::rules::reservation::invariants::{Invariant, check_change, check_grant};
 use crate::rules::reservation::pause::AttemptEvent;
 use crate::rules::reservation::record::RecordState;
-use crate::rules::reservation::{KeyCommand, KeyContext, KeyDecision, KeyReply, Record, import};
+use crate::rules::reservation::{KeyCommand, KeyContext, KeyDecision, KeyReply, Record, check, import};
 use crate::storage::codec::batch::{ImportOperation, KeyOperation};
 use crate::storage::codec::payload;
 use crate::storage::store::StoreError;
@@ -80,7 +80,11 @@ impl StateMachine {
                 return Ok(self.broken(invariant));
             }
         }
-        if let (KeyReply::Resolved(_), Some((signature, detail))) = (&decision.reply, audited_verdict(&command.kind)) {
+        // A key that stays held has got no verdict from its check.
+        if let KeyReply::Resolved(state) = decision.reply
+            && (state != RecordState::OutcomeUnknown || !matches!(command.kind, CommandKind::Check(_)))
+            && let Some((signature, detail)) = audited_verdict(&command.kind)
+        {
             self.audit(Some(&signature), AuditAction::ResolveKey, format!("key {key}"), detail);
         }
         Ok(OperationReply::Key(decision.reply))
@@ -136,12 +140,14 @@ impl StateMachine {
     }
 }
 
-/// The signature and the detail of the audit entry, if the command is an operator's verdict.
+/// The signature and the detail of the audit entry, if the command is a verdict.
 fn audited_verdict(kind: &CommandKind) -> Option<(Signature, String)> {
     let (prefix, verdict, actor, reason) = if let CommandKind::Resolve { verdict, actor, reason, .. } = kind {
-        ("", verdict, actor, reason)
+        ("", verdict, &**actor, reason)
     } else if let CommandKind::Correct(correction) = kind {
-        ("corrected: ", &correction.verdict, &correction.actor, &correction.reason)
+        ("corrected: ", &correction.verdict, &*correction.actor, &correction.reason)
+    } else if let CommandKind::Check(answer) = kind {
+        ("", answer.verdict.as_ref()?, check::ACTOR, &answer.url)
     } else {
         return None;
     };
@@ -149,5 +155,5 @@ fn audited_verdict(kind: &CommandKind) -> Option<(Signature, String)> {
         KeyVerdict::Executed(_) => "executed",
         KeyVerdict::NotExecuted => "not executed",
     };
-    Some((Signature { actor: actor.clone(), reason: reason.clone() }, format!("{prefix}{verdict}")))
+    Some((Signature { actor: actor.into(), reason: reason.clone() }, format!("{prefix}{verdict}")))
 }

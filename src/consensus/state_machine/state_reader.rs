@@ -121,8 +121,8 @@ impl StateReader {
     }
 
     /// The waiting keys of each endpoint.
-    pub(crate) fn held_endpoints(&self, waiting: Waiting) -> Vec<HeldEndpoint> {
-        self.held.read().unwrap_or_else(PoisonError::into_inner).endpoints(waiting).collect()
+    pub(crate) fn held_endpoints(&self, waiting: Waiting, before: Option<LogTime>) -> Vec<HeldEndpoint> {
+        self.held.read().unwrap_or_else(PoisonError::into_inner).endpoints(waiting, before).collect()
     }
 
     pub(super) fn change_held(&self, changes: Vec<HeldChange>) {

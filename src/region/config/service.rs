@@ -81,6 +81,17 @@ impl ConfigService {
         Ok(then(self.policies.effective(&parsed, tenant, endpoint), &config))
     }
 
+    /// The URL of an endpoint's check. `None` also while this node does not know the policies.
+    pub(crate) fn check_of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Option<String> {
+        self.with_effective_policy(tenant, endpoint, |policy, _| policy.contract.check.clone()).ok().flatten()
+    }
+
+    /// The URLs of the checks of all policies.
+    pub(crate) fn checks(&self) -> Vec<String> {
+        let Some(parsed) = self.active_policies() else { return Vec::new() };
+        parsed.policies.policies().values().filter_map(|policy| policy.complete.contract.check.clone()).collect()
+    }
+
     /// Like `with_effective_policy`, with the terms that the policy of the call's path adds.
     pub(crate) fn with_reserve_policy<T>(
         &self,

@@ -259,8 +259,8 @@ impl KeyService {
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub(crate) async fn extend(&self, call: &ExtendCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
-        let (lease_ms, cause) = (call.lease_ms, call.cause.clone());
-        self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms, cause }).await
+        let (lease_ms, cause, has_ended) = (call.lease_ms, call.cause.clone(), call.has_ended);
+        self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms, cause, has_ended }).await
     }
 
     /// Stores a checkpoint.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `reserve`, `reserve_checks` | the steps of a Reserve; what they check |
 //! | `granted_keys`, `response_filters` | all other calls; what they store of a response |
+//! | `resolve`, `checks` | records the verdict of an operator; reads the question for a check, and records its answer |
 //! | `deliveries` | keeps the delivery of a webhook |
 //! | `placement`, `routing`, `local_grants` | the home of a call, and the node that serves it |
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
@@ -13,6 +14,7 @@
 //! | `losses` | notices a client that has seen entries which are lost; whose keys wait for an operator after a loss |
 //! | `revalidation`, `token_signer` | the last checks of a grant, and its token |
 
+pub(crate) mod checks;
 mod deliveries;
 mod granted_keys;
 pub(super) mod leader_call;
@@ -35,6 +37,7 @@ pub(super) mod voter;
 
 use std::sync::Arc;
 
+use self::checks::SilentChecks;
 use self::losses::ClientsAhead;
 use self::other_callers::OtherCallers;
 use self::token_signer::TokenSigner;
@@ -59,6 +62,7 @@ pub struct KeyService {
     pub(super) tokens: TokenSigner,
     anomaly_detector: AnomalyDetector,
     pub(crate) other_callers: OtherCallers,
+    pub(crate) silent_checks: SilentChecks,
     pub(crate) clients_ahead: ClientsAhead,
 }
 
@@ -80,6 +84,7 @@ impl KeyService {
             tokens: TokenSigner::default(),
             anomaly_detector: AnomalyDetector::default(),
             other_callers: OtherCallers::default(),
+            silent_checks: SilentChecks::default(),
             clients_ahead: ClientsAhead::default(),
         }
     }

@@ -43,6 +43,8 @@ pub(super) struct ReserveTerms {
     pub(super) resumes_sagas: bool,
     /// The policy keeps all but the status of a response out of the store, so the path of the request stays out too.
     pub(super) is_outcome_only: bool,
+    /// The endpoint has a check.
+    has_check: bool,
     /// Why the policies cannot be read. Then no new grant is made.
     policy_error: Option<Box<Failure>>,
 }
@@ -71,6 +73,7 @@ impl KeyService {
                 after_failure,
                 resumes_sagas: named.holds_by_default,
                 is_outcome_only: named.contract.response_filter.outcome_only,
+                has_check: named.contract.check.is_some(),
                 policy_error: None,
             }
         });
@@ -85,6 +88,7 @@ impl KeyService {
                 after_failure: AfterFailure::Held,
                 resumes_sagas: false,
                 is_outcome_only: true,
+                has_check: false,
                 policy_error: Some(Box::new(error)),
             }
         })
@@ -317,6 +321,10 @@ impl LeaderCall<'_> {
             KeyReply::Mismatch => ReserveOutcome::Mismatch,
             KeyReply::OtherMethod(method) => return Err(Failure::OtherMethod(method)),
             KeyReply::InProgress => ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) },
+            // Every caller and queue retries after this, while many take an unknown outcome for final.
+            KeyReply::OutcomeUnknown { .. } if terms.has_check && self.expects_check(&call.key)? => {
+                ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key).max(limits::CHECK_PERIOD) }
+            }
             KeyReply::OutcomeUnknown { attempt, mut checkpoint } => {
                 self.partition.decrypt_checkpoint(&call.key, &mut checkpoint)?;
                 // Under `global` the next region takes a grant that it lacks for void, and would grant the key (R12).

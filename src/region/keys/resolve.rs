@@ -137,7 +137,7 @@ impl KeyService {
     }
 
     /// The verdict as a command has it, and the bytes to store of its response.
-    fn store_verdict(
+    pub(super) fn store_verdict(
         &self,
         served: &LeaderCall<'_>,
         key: &RecordKey,

@@ -105,10 +105,26 @@ impl KeyQueries<'_> {
         self.read_in_turn(until, limits::SCAN_PAUSE_FACTOR, read).await
     }
 
-    /// The endpoints with held keys, of all tenants and regions, as this node has applied them. The one with the oldest
-    /// request comes first. Reads no record.
+    /// The endpoints with held keys that wait for a person, of all tenants and regions, as this node has applied them. The
+    /// one with the oldest request comes first. A key that a check may still settle counts only once it is overdue. Reads
+    /// no record.
     pub(crate) fn held(self) -> Vec<HeldEndpoint> {
-        self.count(Waiting::ForVerdict)
+        let has_check = |one: &HeldEndpoint| self.region.config.check_of(&one.tenant, &one.endpoint).is_some();
+        let (checked, mut held): (Vec<_>, Vec<_>) = self.count(Waiting::ForVerdict).into_iter().partition(has_check);
+        if !checked.is_empty() {
+            let overdue = self.region.partitions.iter().flat_map(|partition| {
+                let before = partition.date().unix_ms().saturating_sub(limits::CHECK_PATIENCE_MS);
+                partition.waiting(Waiting::ForVerdict, Some(LogTime::from_unix_ms(before)))
+            });
+            held.extend(overdue.filter(has_check));
+        }
+        held::add_up(held.into_iter().chain(self.count(Waiting::ForPerson)))
+    }
+
+    /// The held keys that a check may be asked about, in each partition that this node leads.
+    pub(crate) fn awaiting_checks(self) -> impl Iterator<Item = (PartitionId, Vec<HeldEndpoint>)> {
+        let led = self.region.partitions.iter().filter(|partition| partition.slot.is_serving());
+        led.map(|partition| (partition.id(), partition.waiting(Waiting::ForVerdict, None)))
     }
 
     /// The same for the keys with the delivery of a webhook.
@@ -125,6 +141,7 @@ impl KeyQueries<'_> {
     pub(crate) fn findings(self, now_unix_ms: u64) -> Vec<Finding> {
         let mut findings = of_waiting_work(&self.paused(), &self.kept(), &self.suspended(), now_unix_ms);
         findings.extend(self.region.keys.other_callers.findings(clock::monotonic()));
+        findings.extend(self.region.keys.silent_checks.findings());
         findings
     }
 
@@ -134,12 +151,7 @@ impl KeyQueries<'_> {
     }
 
     fn count(self, waiting: Waiting) -> Vec<HeldEndpoint> {
-        // A regional record stays held after another region has resolved its key, so the merged ones count.
-        let of = |partition: &Partition| match &partition.global_view {
-            Some(view) => view.replica.group().held_endpoints(waiting),
-            None => partition.group.held_endpoints(waiting),
-        };
-        held::add_up(self.region.partitions.iter().flat_map(of))
+        held::add_up(self.region.partitions.iter().flat_map(|partition| partition.waiting(waiting, None)))
     }
 
     /// Reads of many keys run one at a time, with pauses that leave the processors to calls on keys.
@@ -184,6 +196,14 @@ fn index_for(filter: &KeyFilter) -> Option<KeyedRows> {
 }
 
 impl Partition {
+    fn waiting(&self, waiting: Waiting, before: Option<LogTime>) -> Vec<HeldEndpoint> {
+        // A regional record stays held after another region has resolved its key, so the merged ones count.
+        match &self.global_view {
+            Some(view) => view.replica.group().held_endpoints(waiting, before),
+            None => self.group.held_endpoints(waiting, before),
+        }
+    }
+
     fn scan_keys(&self, scan: &KeyScan, limit: usize) -> Result<ScannedKeys, Failure> {
         let candidates = self.candidates(scan, limit)?;
         let is_full = candidates.len() >= limit;

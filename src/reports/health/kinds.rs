@@ -81,6 +81,7 @@ kinds! {
     OUTCOMES_UNKNOWN = "outcomes_unknown" PAGE "HoldfastOutcomesUnknown" "unknown-outcomes";
     INDEFINITE = "indefinite_failures" PAGE "HoldfastIndefiniteFailures" "slow-node";
     WORK_PAUSED = "work_paused" TICKET "HoldfastWorkPaused" "unknown-outcomes";
+    CHECK_SILENT = "check_silent" TICKET "" "unknown-outcomes";
     EVENTS_KEPT = "events_kept" TICKET "HoldfastEventsKept" "unknown-outcomes";
     SAGAS_UNFINISHED = "sagas_unfinished" TICKET "HoldfastSagasUnfinished" "unknown-outcomes";
     CONFLICTS = "conflicts_open" TICKET "HoldfastConflictsOpen" "conflicts";

@@ -28,8 +28,13 @@ impl ClusterVersion {
         self.0 >= 18
     }
 
-    /// Whether every node reads an owner with one digest for each credential, and `caller_ignores` in a policy.
+    /// Whether every node reads an owner with one digest for each credential.
     pub(crate) const fn has_owner_fields(self) -> bool {
+        self.0 >= 18
+    }
+
+    /// Whether every node reads `caller_ignores` and `check` in a policy. Only a check leads to its commands and notes.
+    pub(crate) const fn has_new_policy_fields(self) -> bool {
         self.0 >= 18
     }
 

@@ -140,7 +140,7 @@ pub(crate) fn decide(facts: &Facts, terms: Terms<'_>) -> Ending {
     match ending {
         Ending::Released | Ending::Refused | Ending::Failed if facts.was_tried_before => Ending::Lapses,
         Ending::Failed if facts.may_continue => Ending::Lapses,
-        // A stored failure would keep a receipt or a saga from giving the key its true response.
+        // A stored failure would keep a receipt, a saga or a check from giving the key its true response.
         Ending::StoredFailure if facts.is_recoverable => Ending::Lapses,
         ending @ (Ending::Stored
         | Ending::StoredFailure
@@ -164,6 +164,20 @@ pub(crate) fn cause(facts: &Facts) -> Option<String> {
         (None, None, Some(..400)) if facts.disposition.is_some() => None,
         (None, None, status) => status.map(|status| format!("status {status}")),
     }
+}
+
+/// Whether an attempt that lapses has reported a failure after which none of its work goes on. A 408, 502, 503 or 504
+/// may come from timeout middleware or a proxy, while the handler runs on.
+pub(crate) fn has_ended(facts: &Facts) -> bool {
+    let may_go_on = facts.interruption.is_some()
+        || facts.may_continue
+        || facts.was_tried_before
+        || facts.on_failure == Some(OnFailure::Lapse)
+        || facts.disposition == Some(Disposition::Lapses);
+    let has_failed = facts.reply.map_or(facts.exception.is_some(), |reply| {
+        reply.status >= 400 && !reply.is_from_proxy && !matches!(reply.status, 408 | 502..=504)
+    });
+    has_failed && !may_go_on
 }
 
 /// What the retry gets after each way in which a request can end. The order is the same for all terms, so two of them can

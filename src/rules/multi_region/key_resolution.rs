@@ -81,6 +81,13 @@ pub fn resolve(look: &KeySources<'_>) -> Resolution {
     Resolution::UseRegional(if is_warned { EarlierEpochs::Lost } else { past })
 }
 
+/// Whether the acting region may ask a check about a key, and may record the answer (R26). While an earlier epoch is
+/// unsettled, its region may be running the key, and the service would truthfully answer that nothing was executed yet.
+#[must_use]
+pub fn may_ask_check(own: &Record, earlier_epochs: EarlierEpochs) -> bool {
+    own.awaits_check() && earlier_epochs != EarlierEpochs::Unsettled
+}
+
 /// Whether earlier epochs may hide a grant of the key.
 fn earlier_epochs_of(look: &KeySources<'_>) -> EarlierEpochs {
     match look.home.is_backfill_pending(look.single_region_until) {

@@ -24,6 +24,7 @@ use crate::rules::multi_region::attempt::{
 use crate::rules::multi_region::conflicts::Conflict;
 use crate::rules::multi_region::registration::Origin;
 use crate::rules::multi_region::state::DecisionLimits;
+use crate::rules::reservation::check::{Note, NoteKind};
 use crate::rules::reservation::delivery::KeptDelivery;
 use crate::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse, Record};
 use crate::rules::reservation::story::Story;
@@ -188,7 +189,8 @@ impl MergedRecord {
         self.attempts.iter_mut().for_each(|attempt| drop_retracted(attempt, &self.retracted));
     }
 
-    /// Keeps the newer story if it describes the key as it is now, else the older one if that still does.
+    /// Keeps the newer story if it describes the key as it is now, else the older one if that still does. Either gets the
+    /// greater note (R26).
     pub fn merge_story(&mut self, newer: Option<&Story>) {
         if newer.is_none() && self.story.is_none() {
             return;
@@ -196,8 +198,30 @@ impl MergedRecord {
         let answer = self.answer().map(|(_, completion)| completion.envelope);
         let is_open = self.may_be_unfinished() || self.attempts.iter().any(ReplicatedAttempt::may_have_run);
         let fits = |story: &Story| story.fits(answer, is_open);
+        let note = self.note().max(newer.and_then(|story| story.note));
         self.story =
             newer.filter(|story| fits(story)).cloned().map(Box::new).or(self.story.take().filter(|old| fits(old)));
+        self.story.iter_mut().for_each(|story| story.note = note);
+    }
+
+    pub(crate) fn note(&self) -> Option<Note> {
+        self.story.as_ref()?.note
+    }
+
+    /// Whether a check may be asked about the key, if it is held.
+    pub(crate) fn is_open_to_check(&self) -> bool {
+        self.checkpoint_update.as_ref().is_none_or(|update| update.checkpoint.is_none())
+            && !self.has_answer_of_check(NoteKind::Undecided)
+    }
+
+    fn has_answer_of_check(&self, kind: NoteKind) -> bool {
+        let open = self.attempts.iter().filter(|attempt| attempt.may_have_run());
+        Note::covers(self.note(), kind, open.map(|attempt| attempt.token.fencing))
+    }
+
+    /// Whether the attempts that have lapsed so far hold the key.
+    fn holds(&self, terms: GrantTerms) -> bool {
+        terms.on_lapse == OnLapse::Hold && !self.has_answer_of_check(NoteKind::Cleared)
     }
 
     /// Keeps the delivery of the higher rank, or none if the key has an answer (R25).
@@ -229,7 +253,7 @@ impl MergedRecord {
     pub(crate) fn held_since(&self) -> Option<LogTime> {
         let is_held = self.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed)
             && self.attempts.iter().all(|attempt| !attempt.is_in_progress() && attempt.completions().is_empty())
-            && self.terms()?.on_lapse == OnLapse::Hold;
+            && self.holds(self.terms()?);
         is_held.then(|| self.story.as_ref().map_or(self.changed_at, |story| story.date()))
     }
 
@@ -386,7 +410,7 @@ impl MergedRecord {
         let answer = self.answer().map(|(_, completion)| completion);
         let waits = self.attempts.iter().any(|attempt| match attempt.phase {
             ReplicatedPhase::InProgress { .. } if attempt.token.region.is_none() => true,
-            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed => terms.on_lapse == OnLapse::Hold,
+            ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed => self.holds(terms),
             ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => false,
         });
         let checkpoint = self.checkpoint_update.as_ref().and_then(|update| update.checkpoint.as_ref());

@@ -328,11 +328,12 @@ pub fn missing_import(
         retracted.iter().any(|one| !own.retracted.contains(one) || (own.answered_elsewhere && !answered))
     });
     let adds_delivery = own.is_some() && delivery.is_some();
-    if attempts.is_empty() && !changes_checkpoint && !is_answer && !retracts && !adds_delivery {
+    let adds_note = !answered && !is_known && own.is_some_and(|own| own.is_bound() && merged.note() > own.note());
+    if attempts.is_empty() && !changes_checkpoint && !is_answer && !retracts && !adds_delivery && !adds_note {
         return None;
     }
     let (endpoint, terms) = (merged.endpoint()?.clone(), merged.terms()?);
-    let story = merged.story.clone().filter(|_| !answered && !attempts.is_empty());
+    let story = merged.story.clone().filter(|_| !answered && (adds_note || !attempts.is_empty()));
     Some(Import {
         endpoint,
         terms,

@@ -44,6 +44,8 @@ pub struct Contract {
     /// `on_lapse` is `hold` only because the severity is `high`: middleware stores a 5xx, a saga resumes, and a program may
     /// say that its work is safe to repeat.
     pub holds_by_default: bool,
+    /// The URL at which the service is asked about held keys.
+    pub check: Option<String>,
     /// The lease of a grant, in milliseconds.
     pub lease_ms: u32,
     /// How long a completed record is kept, in milliseconds.
@@ -97,6 +99,7 @@ impl Contract {
             check.reason(*row, &exemption.reason);
         }
         check.limits(&document.limits);
+        check.check_url(document);
         let lease_bounds = u64::from(*limits::LEASE_MS.start())..=u64::from(*limits::LEASE_MS.end());
         let lease_ms = check.span("lease", document.lease, &lease_bounds).and_then(|ms| u32::try_from(ms).ok());
         let retention_ms = check.span("retention", document.retention, &limits::RETENTION_MS);
@@ -135,6 +138,7 @@ impl Contract {
                 fail: document.fail?,
                 on_lapse: document.on_lapse?,
                 holds_by_default: document.severity == Severity::High && document.on_lapse? == OnLapse::Hold,
+                check: document.check.clone(),
                 lease_ms: lease_ms?,
                 retention_ms: retention_ms?,
                 retry_window_ms,
@@ -191,6 +195,16 @@ impl Check {
         }
         if text.chars().any(char::is_control) {
             self.wrong(field, "has a control character: write one line of text");
+        }
+    }
+
+    fn check_url(&mut self, document: &Document) {
+        let Some(url) = &document.check else { return };
+        if let Err(why) = validate_check_url(url) {
+            self.wrong("check", why);
+        }
+        if document.on_lapse == Some(OnLapse::Regrant) {
+            self.wrong("check", "is never asked, because no key is held: write on_lapse = \"hold\", or omit the check");
         }
     }
 
@@ -371,6 +385,22 @@ impl Check {
             }
         }
         headers
+    }
+}
+
+/// # Errors
+/// Why this cannot be the URL of a check. The message does not repeat it, because it may have a password.
+pub(crate) fn validate_check_url(url: &str) -> Result<(), String> {
+    if url.len() > limits::MAX_CHECK_URL_BYTES {
+        return Err(format!("has {} bytes: write at most {}", url.len(), limits::MAX_CHECK_URL_BYTES));
+    }
+    let uri = http::Uri::try_from(url).ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+    match uri.as_ref().and_then(http::Uri::authority) {
+        None => Err("is no URL: write one such as http://shop.internal:9000/check".to_owned()),
+        Some(host) if host.as_str().contains('@') => {
+            Err("has a user or a password: remove it, and verify the signature of each question".to_owned())
+        }
+        Some(_) => Ok(()),
     }
 }
 

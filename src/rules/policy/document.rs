@@ -55,6 +55,11 @@ pub struct Document {
     /// its outcome is known
     pub on_lapse: Option<OnLapse>,
 
+    /// The URL at which the store asks the service whether a held key was executed. Each node needs it in its `checks_file`
+    #[schemars(length(min = 1, max = limits::MAX_CHECK_URL_BYTES))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub check: Option<String>,
+
     /// Lease of a grant: how long an attempt may take, unless it extends the lease
     pub lease: Option<Span>,
 
@@ -211,12 +216,13 @@ pub struct CompletePolicy {
 }
 
 /// The fields of a contract, in display order. `endpoints` and `tenants` are not among them: they select who gets it.
-pub(crate) const FIELDS: [&str; 31] = [
+pub(crate) const FIELDS: [&str; 32] = [
     "severity",
     "stage",
     "consistency",
     "fail",
     "on_lapse",
+    "check",
     "lease",
     "retention",
     "retry_window",
@@ -276,6 +282,7 @@ impl Document {
             exempt: None,
             client_header: None,
             caller_ignores: None,
+            check: None,
             fingerprint: FingerprintFields { headers: texts(&["content-type"]), ..FingerprintFields::default() },
             response: ResponseFields {
                 statuses: texts(&["2xx", "3xx", "4xx"]),
@@ -349,6 +356,7 @@ impl Document {
             exempt: self.exempt.or(other.exempt),
             client_header: self.client_header.or(other.client_header),
             caller_ignores: self.caller_ignores.or(other.caller_ignores),
+            check: self.check.or(other.check),
             fingerprint: FingerprintFields {
                 headers: self.fingerprint.headers.or(other.fingerprint.headers),
                 keep: self.fingerprint.keep.or(other.fingerprint.keep),
@@ -445,7 +453,7 @@ mod tests {
     fn every_field_is_taken_from_the_policy_first() -> Result<(), serde_json::Error> {
         let all: Document = serde_json::from_value(serde_json::json!({
             "endpoints": ["a"], "tenants": ["t"], "severity": "low", "stage": "strict", "consistency": "global",
-            "fail": "closed", "on_lapse": "hold", "lease": "1s", "retention": "2d", "retry_window": "1d", "owner": "o",
+            "fail": "closed", "on_lapse": "hold", "check": "http://a/", "lease": "1s", "retention": "2d", "retry_window": "1d", "owner": "o",
             "justification": "j", "fingerprint": { "headers": ["h"], "keep": ["/a"], "leave_out": ["/b"], "keep_query": ["a"],
                 "leave_out_query": ["b"] },
             "client_header": "x-app", "caller_ignores": ["x-shelf"], "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },

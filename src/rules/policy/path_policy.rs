@@ -115,6 +115,7 @@ impl<'a> NamedEndpoint<'a> {
         let holds_more = (of_path.on_lapse, of_path.insists_on_hold()) > (named.on_lapse, named.insists_on_hold());
         let fields = [
             ("on_lapse", holds_more && !adds_hold(named, of_path)),
+            ("check", of_path.check.is_some() && of_path.check != named.check),
             ("stage", of_path.stage > named.stage),
             ("fail", of_path.fail == FailMode::Closed && named.fail != FailMode::Closed),
             ("lease", of_path.lease_ms > named.lease_ms),

@@ -2,6 +2,7 @@
 
 use crate::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::base::time::LogTime;
+use crate::rules::reservation::check::CheckAnswer;
 use crate::rules::reservation::correct::Correction;
 use crate::rules::reservation::delivery::Keep;
 use crate::rules::reservation::pause::Worker;
@@ -108,6 +109,8 @@ pub enum CommandKind {
         lease_ms: u32,
         /// Why the attempt has ended without an outcome, if it has. From version 17 of the cluster.
         cause: Option<Box<str>>,
+        /// None of the attempt's work goes on. From version 18 of the cluster.
+        has_ended: bool,
     },
     /// Stores a checkpoint.
     Checkpoint {
@@ -156,6 +159,8 @@ pub enum CommandKind {
     Correct(Box<Correction>),
     /// Stores the delivery of a webhook. From version 18 of the cluster.
     Keep(Box<Keep>),
+    /// Records the answer of a check. From version 18 of the cluster.
+    Check(Box<CheckAnswer>),
 }
 
 impl CommandKind {
@@ -170,6 +175,7 @@ impl CommandKind {
         match self {
             Self::Reserve(_) | Self::Claim { .. } | Self::Keep(_) => None,
             Self::Complete(complete) => Some(complete.token),
+            Self::Check(answer) => Some(answer.token),
             Self::Correct(correction) => Some(correction.attempt.token),
             Self::Presume(presume) => Some(FencingToken::presumed(presume.epoch)),
             Self::Release { token }

@@ -7,7 +7,7 @@ use crate::rules::reservation::command::{CommandKind, Doubt, KeyCommand, KeyCont
 use crate::rules::reservation::record::{Attempt, Checkpoint, EventKind, OnLapse, Phase, Record};
 use crate::rules::reservation::reply::{Grant, KeyDecision, KeyReply, Limit};
 use crate::rules::reservation::story::Story;
-use crate::rules::reservation::{complete, correct, delivery, invariants, presume, settle};
+use crate::rules::reservation::{check, complete, correct, delivery, invariants, presume, settle};
 
 /// Decides a command from the key's record and the entry's context alone, so every replica gets the same result at any
 /// time.
@@ -25,8 +25,8 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         CommandKind::Reserve(reserve) => decide_reserve(record, reserve, context),
         CommandKind::Complete(complete) => complete::complete(record, complete, context),
         CommandKind::Release { token } => settle::release(record, *token, context),
-        CommandKind::Extend { token, lease_ms, cause } => {
-            settle::extend(record, *token, *lease_ms, cause.as_deref(), context)
+        CommandKind::Extend { token, lease_ms, cause, has_ended } => {
+            settle::extend(record, *token, *lease_ms, (cause.as_deref(), *has_ended), context)
         }
         CommandKind::Checkpoint { token, checkpoint } => settle::checkpoint(record, *token, checkpoint, context),
         CommandKind::Claim { scope, nonce, lease_ms, worker } => {
@@ -40,6 +40,7 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         CommandKind::Presume(presumed) => presume::presume(record, presumed, context),
         CommandKind::Correct(correction) => correct::correct(record, correction, context),
         CommandKind::Keep(keep) => delivery::keep(record, keep, context),
+        CommandKind::Check(answer) => check::record_answer(record, answer, context),
     };
     decision.record.iter_mut().for_each(Record::drop_request_data);
     invariants::assert_decision(record, &decision, context);
@@ -64,7 +65,7 @@ fn void_epoch(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
 /// 4. in progress: `Mismatch`, else the same grant for the same nonce, else `InProgress`. Under `hold` it is
 ///    `OutcomeUnknown` once the attempt has lost its connection, because waiting cannot help then
 /// 5. lapsed under `hold`: `OutcomeUnknown`, or `Mismatch` if a grant of the key is presumed
-/// 6. lapsed under `regrant`, or released with a checkpoint: `Mismatch` (a request that may have been executed, even in
+/// 6. lapsed under `regrant`, cleared by a check, or released with a checkpoint: `Mismatch` (a request that may have been executed, even in
 ///    part, stays bound to its key)
 ///
 ///    In 1, 4 and 6, `OtherMethod` replaces `Mismatch` if the two fingerprints were computed with different methods
@@ -169,7 +170,7 @@ fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> 
             Some(KeyReply::OutcomeUnknown { attempt: current.number, checkpoint: record.checkpoint.clone() })
         }
         Phase::InProgress { .. } => Some(KeyReply::InProgress),
-        Phase::Lapsed | Phase::Completed { .. } => match record.terms.on_lapse {
+        Phase::Lapsed | Phase::Completed { .. } => match record.on_lapse() {
             OnLapse::Hold if differs.is_some() && is_presumed => differs,
             OnLapse::Hold => {
                 Some(KeyReply::OutcomeUnknown { attempt: current.number, checkpoint: record.checkpoint.clone() })
@@ -237,11 +238,11 @@ fn grant(record: Option<&Record>, reserve: &Reserve, context: &KeyContext) -> Ke
     };
     next.endpoint = reserve.endpoint.clone();
     next.terms = record.map_or(reserve.terms, |record| reserve.terms.at_least(record.terms));
-    let (began_at, dated_at, worker) = (context.now, context.clock, reserve.worker);
+    let (began_at, dated_at, worker, note) = (context.now, context.clock, reserve.worker, next.note());
     next.story = reserve
         .request
         .clone()
-        .map(|request| Box::new(Story { began_at, dated_at, request, worker, ..Story::default() }));
+        .map(|request| Box::new(Story { began_at, dated_at, request, worker, note, ..Story::default() }));
     let granted = add_attempt(&mut next, attempt, EventKind::Granted, "", context);
     KeyDecision::changed(KeyReply::Granted(Box::new(granted)), next)
 }

@@ -16,8 +16,10 @@ type BySecond = BTreeMap<u64, u32>;
 /// What a counted key waits for. It may wait for several things.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Waiting {
-    /// It is held.
+    /// It is held, and a check may be asked about it.
     ForVerdict,
+    /// It is held, and no check will settle it.
+    ForPerson,
     /// It has the delivery of a webhook.
     ToRun,
     /// It has a saga that no attempt continues, and is not held.
@@ -63,11 +65,14 @@ impl HeldKeys {
         }
     }
 
-    pub(crate) fn endpoints(&self, wanted: Waiting) -> impl Iterator<Item = HeldEndpoint> {
+    /// With `before`, only the keys count whose request began before that time.
+    pub(crate) fn endpoints(&self, wanted: Waiting, before: Option<LogTime>) -> impl Iterator<Item = HeldEndpoint> {
         let counted = self.0.iter().filter(move |((waiting, ..), _)| *waiting == wanted);
-        counted.filter_map(|((_, tenant, endpoint), (keys, by_second))| {
+        counted.filter_map(move |((_, tenant, endpoint), (all, by_second))| {
             let oldest = LogTime::from_unix_ms(by_second.first_key_value()?.0 * 1_000);
-            Some(HeldEndpoint { tenant: tenant.clone(), endpoint: endpoint.clone(), keys: *keys, oldest })
+            let older = |before: LogTime| by_second.range(..before.unix_ms() / 1_000).map(|(_, keys)| u64::from(*keys));
+            let keys = before.map_or(*all, |before| older(before).sum());
+            (keys > 0).then(|| HeldEndpoint { tenant: tenant.clone(), endpoint: endpoint.clone(), keys, oldest })
         })
     }
 }

@@ -96,7 +96,8 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
         next.delivery = Some(delivery.clone());
         changed = true;
     }
-    if !changed {
+    let note = next.note().max(import.story.as_ref().and_then(|story| story.note));
+    if !changed && (note == next.note() || next.is_answered() || !next.is_bound()) {
         return None;
     }
     next.terms = import.terms.at_least(next.terms);
@@ -104,8 +105,9 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
         let retention_ms = next.terms.retention_ms;
         mark_answered_elsewhere(&mut next, retention_ms, context);
     } else if !next.is_answered() {
-        set_idle_expiry(&mut next, context);
         next.story = import.story.clone().or(next.story);
+        next.story.iter_mut().for_each(|story| story.note = note);
+        set_idle_expiry(&mut next, context);
     }
     next.drop_request_data();
     invariants::assert_change(record, &next);

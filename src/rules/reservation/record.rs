@@ -180,6 +180,8 @@ pub enum EventKind {
     Presumed,
     /// The delivery of a webhook was stored.
     Kept,
+    /// A check cannot tell whether the key was executed.
+    Undecided,
 }
 
 /// An event in a key's history.
@@ -264,7 +266,7 @@ pub enum RecordState {
     Absent,
     /// In progress: granted, and the lease is running.
     InProgress,
-    /// The lease expired under `on_lapse = "regrant"`.
+    /// The lease expired under `on_lapse = "regrant"`, or a check has ended the hold.
     Lapsed,
     /// The lease expired under `on_lapse = "hold"`.
     OutcomeUnknown,
@@ -406,11 +408,16 @@ impl Record {
             None => RecordState::Absent,
             Some(Phase::InProgress { .. }) => RecordState::InProgress,
             Some(Phase::Released) => RecordState::Released,
-            Some(Phase::Lapsed | Phase::Completed { .. }) => match self.terms.on_lapse {
+            Some(Phase::Lapsed | Phase::Completed { .. }) => match self.on_lapse() {
                 OnLapse::Regrant => RecordState::Lapsed,
                 OnLapse::Hold => RecordState::OutcomeUnknown,
             },
         }
+    }
+
+    /// What follows from the attempts that have lapsed so far.
+    pub(super) fn on_lapse(&self) -> OnLapse {
+        if self.is_cleared() { OnLapse::Regrant } else { self.terms.on_lapse }
     }
 
     /// The narrowest scope of a Claim that takes the key. `None` if none does.

@@ -19,6 +19,7 @@
 
 use crate::base::ids::{Digest, FencingToken, Nonce};
 use crate::base::limits;
+use crate::rules::reservation::check::{Note, NoteKind};
 use crate::rules::reservation::command::{ClaimScope, KeyContext, KeyVerdict};
 use crate::rules::reservation::complete::{expiry, set_answer};
 use crate::rules::reservation::decide::{add_attempt, may_have_executed, next_number, next_token, same_grant};
@@ -92,7 +93,7 @@ pub(super) fn extend(
     record: Option<&Record>,
     token: FencingToken,
     lease_ms: u32,
-    cause: Option<&str>,
+    (cause, has_ended): (Option<&str>, bool),
     context: &KeyContext,
 ) -> KeyDecision {
     let mut next = match running_record(record, token) {
@@ -104,6 +105,9 @@ pub(super) fn extend(
     if let Some(cause) = cause {
         let began_at = next.began_at().unwrap_or(context.now);
         next.story.get_or_insert_with(|| Box::new(Story { began_at, ..Story::default() })).cause = cause.into();
+    }
+    if has_ended {
+        next.add_note(Note { at: token, kind: NoteKind::Ended }, context);
     }
     next.add_event(context.date(), EventKind::Extended, token, cause.unwrap_or_default());
     KeyDecision::changed(KeyReply::Extended { lease_ms }, next)

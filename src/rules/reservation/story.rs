@@ -1,10 +1,11 @@
 //! What a person needs to settle a key: which request it was, when it began, and why it has no outcome.
 //!
-//! A story decides no grant. It exists from version 17 of the cluster on, and ends when the key completes, unless an
+//! Only the [note](super::check) in a story decides a grant. A story exists from version 17 of the cluster on, and ends when the key completes, unless an
 //! operator may still [correct](super::correct) that answer.
 
 use crate::base::ids::Digest;
 use crate::base::time::LogTime;
+use crate::rules::reservation::check::Note;
 use crate::rules::reservation::pause::Worker;
 
 /// The cause of an attempt whose service has reported none: it has crashed, hangs, or cannot reach the store.
@@ -28,6 +29,8 @@ pub struct Story {
     pub ending: Ending,
     /// Who executes the request, if it is a job or a signed webhook. From version 18 of the cluster.
     pub worker: Option<Worker>,
+    /// What a check needs to know, or has answered. From version 18 of the cluster.
+    pub note: Option<Note>,
 }
 
 /// The path and the correlation id of a request. They may be personal data, so they are protected like a response.

@@ -77,6 +77,8 @@ pub(crate) struct KeyFilter {
     pub failed: bool,
     /// Whether it has to have the delivery of a webhook.
     pub kept: bool,
+    /// Whether it has to [await a check](Record::awaits_check).
+    pub awaits_check: bool,
     /// Its [cause](Record::cause), its first word or the rest, in any letter case.
     pub cause: Option<String>,
     /// Its last request began at this time or later.
@@ -95,6 +97,7 @@ impl KeyFilter {
             && self.endpoint.as_ref().is_none_or(|endpoint| *endpoint == record.endpoint)
             && (!self.failed || record.has_failed())
             && (!self.kept || record.delivery.is_some())
+            && (!self.awaits_check || record.awaits_check())
             && self.cause.as_ref().is_none_or(|wanted| record.cause().is_some_and(|cause| is_named(cause, wanted)))
             && self.since <= began_at
             && self.until.is_none_or(|until| began_at < until)

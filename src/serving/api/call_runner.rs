@@ -22,7 +22,7 @@ use crate::base::peer_proto::v1::{
 };
 use crate::consensus::global_groups::config_wire::encode_reply;
 use crate::region::Region;
-use crate::region::calls::ReserveCall;
+use crate::region::calls::{ExtendCall, ReserveCall};
 use crate::region::failure::{CallError, Failure};
 use crate::router::admin_calls::{AcceptClockCall, PositionCall, RotateCall};
 use crate::router::call::Call;
@@ -74,6 +74,8 @@ struct CallOptions {
     is_region_unreachable: bool,
     /// See [`ReserveCall`].
     only_compares: bool,
+    /// See [`ExtendCall::has_ended`].
+    attempt_ended: bool,
     /// See [`ReserveCall`].
     path: Option<EndpointName>,
     /// The fields of the sender that its policy ignores.
@@ -92,6 +94,7 @@ pub(super) fn run_session_call(services: &Services, call: v1::SessionCall, recei
         fingerprint: None,
         is_region_unreachable: false,
         only_compares: false,
+        attempt_ended: false,
         path: None,
         ignored_fields: Vec::new(),
         owner: None,
@@ -108,6 +111,7 @@ pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, recei
         operate,
         unreached,
         only_compares,
+        attempt_ended,
         path,
         ignored_fields,
         owner,
@@ -121,6 +125,7 @@ pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, recei
         fingerprint: Some((fingerprint_version, fingerprint_selection)),
         is_region_unreachable: unreached,
         only_compares,
+        attempt_ended,
         path: Some(path).filter(|path| !path.is_empty()).and_then(|path| EndpointName::parse(&path).ok()),
         ignored_fields,
         owner: Owner::parse(&owner),
@@ -235,6 +240,7 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
         fingerprint,
         is_region_unreachable,
         only_compares,
+        attempt_ended,
         path,
         ignored_fields,
         owner,
@@ -283,7 +289,9 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
             }
             ((call, _), _) => target.call(call, until, Answer::Release),
         },
-        Message::Extend(request) => target.call(decode::extend(request)?, until, Answer::Extend),
+        Message::Extend(request) => {
+            target.call(ExtendCall { has_ended: attempt_ended, ..decode::extend(request)? }, until, Answer::Extend)
+        }
         Message::Checkpoint(request) => target.call(decode::checkpoint(request)?, until, Answer::Checkpoint),
         Message::Keep(request) => target.call(decode::keep(*request, received)?, until, Answer::Keep),
         Message::Lookup(request) => target.call(decode::lookup(&request)?, until, Answer::Lookup),

@@ -15,6 +15,7 @@ use holdfast_client::fingerprint::{
 use holdfast_client::proto::v1;
 
 pub(super) use self::ending::{ParsedEnd, end};
+pub(crate) use self::validate::envelope;
 use self::validate::invalid;
 use super::error::{ApiError, Code};
 use super::refusals::Refusal;
@@ -80,7 +81,12 @@ pub(super) fn release(
 pub(super) fn extend(request: v1::ExtendRequest) -> Result<ExtendCall, ApiError> {
     let v1::ExtendRequest { tenant, key, token, lease_ms, cause } = request;
     let cause = Some(validate::story_text(cause)).filter(|cause| !cause.is_empty()).map(Into::into);
-    Ok(ExtendCall { grant: grant(&tenant, &key, token)?, lease_ms: validate::lease_ms(lease_ms)?, cause })
+    Ok(ExtendCall {
+        grant: grant(&tenant, &key, token)?,
+        lease_ms: validate::lease_ms(lease_ms)?,
+        cause,
+        has_ended: false,
+    })
 }
 
 /// Parses a Checkpoint.

@@ -23,7 +23,7 @@ use crate::storage::codec::token::Claims;
 /// Decides what happens to the key, and records that.
 pub(super) async fn end(router: &Router, mut call: ParsedEnd, until: Monotonic) -> Result<v1::EndResponse, ApiError> {
     let claims = router.region().keys().verify_token(&call.grant.key, &call.grant.token, until).await?;
-    let (ending, lease_ms) = decide(router, &mut call, &claims)?;
+    let (ending, lease) = decide(router, &mut call, &claims)?;
     let ending = match ending {
         // An observed key only counts what would have happened, so it leaves no other key and no failure behind.
         Ending::Refused | Ending::Failed if is_observed(&call) => Ending::Released,
@@ -42,12 +42,21 @@ pub(super) async fn end(router: &Router, mut call: ParsedEnd, until: Monotonic) 
         Ending::Refused => Box::pin(release(router, call, &claims, true, until)).await,
         Ending::Released => Box::pin(release(router, call, &claims, false, until)).await,
         Ending::Failed => Box::pin(let_lapse(router, call, None, claims.after_failure, until)).await,
-        Ending::Lapses => Box::pin(let_lapse(router, call, Some(lease_ms), claims.after_failure, until)).await,
+        Ending::Lapses => Box::pin(let_lapse(router, call, Some(lease), claims.after_failure, until)).await,
     }
 }
 
+/// The rest of the lease of a key that lapses.
+#[derive(Clone, Copy, Default)]
+struct LastLease {
+    lease_ms: u32,
+    /// The endpoint's check is asked when it has ended.
+    has_check: bool,
+}
+
 /// Returns the ending, and the lease of a key that lapses.
-fn decide(router: &Router, call: &mut ParsedEnd, claims: &Claims) -> Result<(Ending, u32), ApiError> {
+fn decide(router: &Router, call: &mut ParsedEnd, claims: &Claims) -> Result<(Ending, LastLease), ApiError> {
+    let may_be_held = claims.after_failure != AfterFailure::Repeated && !is_observed(call);
     let (config, after_failure) = (router.region().config(), claims.after_failure);
     let decided = config.with_effective_policy(&call.grant.key.tenant, &claims.endpoint, |policy, _| {
         if let Some(sender) = &mut call.sender {
@@ -59,13 +68,16 @@ fn decide(router: &Router, call: &mut ParsedEnd, claims: &Claims) -> Result<(End
             };
         }
         let terms = Terms { after_failure, statuses: &policy.contract.statuses };
-        (ending::decide(&call.facts, terms), call.lease_ms.unwrap_or(policy.terms.lease_ms))
+        let has_check = may_be_held && policy.contract.check.is_some();
+        call.facts.is_recoverable |= has_check;
+        let lease_ms = call.lease_ms.unwrap_or(policy.terms.lease_ms);
+        (ending::decide(&call.facts, terms), LastLease { lease_ms, has_check })
     });
     // Policies that cannot be read never refuse a success. Any other response waits for them.
     decided.or_else(|unreadable| {
         let is_success = call.facts.reply.is_some_and(|reply| reply.status < 300);
         let ending = ending::decide(&call.facts, Terms { after_failure, statuses: &NamedStatuses::default() });
-        if is_success && ending == Ending::Stored { Ok((ending, 0)) } else { Err(unreadable.into()) }
+        if is_success && ending == Ending::Stored { Ok((ending, LastLease::default())) } else { Err(unreadable.into()) }
     })
 }
 
@@ -141,11 +153,11 @@ async fn release(
     Ok(v1::EndResponse { outcome, epoch })
 }
 
-/// Without `lease_ms` the lease ends at once. A release would state that nothing was executed, and the retry would lack its flag.
+/// Without `lease` the lease ends at once. A release would state that nothing was executed, and the retry would lack its flag.
 async fn let_lapse(
     router: &Router,
     call: ParsedEnd,
-    lease_ms: Option<u32>,
+    lease: Option<LastLease>,
     after_failure: AfterFailure,
     until: Monotonic,
 ) -> Result<v1::EndResponse, ApiError> {
@@ -154,7 +166,8 @@ async fn let_lapse(
     let is_held = after_failure == AfterFailure::Held || (after_failure == AfterFailure::Stored && !is_observed(&call));
     let extend = ExtendCall {
         grant: call.grant,
-        lease_ms: lease_ms.unwrap_or(*limits::LEASE_MS.start()),
+        lease_ms: lease.map_or(*limits::LEASE_MS.start(), |lease| lease.lease_ms),
+        has_ended: lease.is_some_and(|lease| lease.has_check) && ending::has_ended(&call.facts),
         cause: (!cause.is_empty()).then(|| cause.as_str().into()),
     };
     let v1::ExtendResponse { outcome, epoch } = router.call(&extend, until).await?;
@@ -165,7 +178,7 @@ async fn let_lapse(
         {
             Outcome::StaleToken(stale)
         }
-        _ if lease_ms.is_none() => Outcome::Released(v1::Released {}),
+        _ if lease.is_none() => Outcome::Released(v1::Released {}),
         _ if is_held => Outcome::Held(v1::Unsettled { cause }),
         extend_response::Outcome::Extended(_) | extend_response::Outcome::StaleToken(_) => {
             Outcome::Lapses(v1::Unsettled { cause })

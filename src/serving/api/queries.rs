@@ -221,6 +221,7 @@ pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> 
         failed,
         cause: (!cause.is_empty()).then_some(cause),
         kept,
+        awaits_check: false,
         since: LogTime::from_unix_ms(since_unix_ms),
         until: (until_unix_ms > 0).then(|| LogTime::from_unix_ms(until_unix_ms)),
     };

@@ -230,6 +230,7 @@ fn payload_bytes(kind: &CommandKind) -> usize {
         | CommandKind::Lapse { .. }
         | CommandKind::Void { .. }
         | CommandKind::Presume(_)
+        | CommandKind::Check(_)
         | CommandKind::Correct(_) => 0,
     }
 }

@@ -315,6 +315,7 @@ fn kind_to(kind: EventKind) -> pb::EventKind {
         EventKind::Adopted => pb::EventKind::Adopted,
         EventKind::Presumed => pb::EventKind::Presumed,
         EventKind::Kept => pb::EventKind::Kept,
+        EventKind::Undecided => pb::EventKind::Undecided,
     }
 }
 
@@ -333,6 +334,7 @@ fn event_from(event: pb::Event) -> Result<HistoryEvent, CodecError> {
         Ok(pb::EventKind::Adopted) => EventKind::Adopted,
         Ok(pb::EventKind::Presumed) => EventKind::Presumed,
         Ok(pb::EventKind::Kept) => EventKind::Kept,
+        Ok(pb::EventKind::Undecided) => EventKind::Undecided,
         Ok(pb::EventKind::Unspecified) | Err(_) => return Err(CodecError::Field { what: WHAT, field: "event" }),
     };
     Ok(HistoryEvent {

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use bytes::Bytes;
 
 use crate::base::time::LogTime;
+use crate::rules::reservation::check::{Note, NoteKind};
 use crate::rules::reservation::correct::Retraction;
 use crate::rules::reservation::pause::Worker;
 use crate::rules::reservation::story::{Ending, RequestDetails, Story};
@@ -18,6 +19,7 @@ pub(super) fn story_to(story: &Story) -> pb::Story {
         cause: story.cause.to_string(),
         request: Some(request_to(&story.request)),
         worker: worker_to(story.worker),
+        note: story.note.map(note_to),
         ending: match &story.ending {
             Ending::Open => None,
             Ending::Failure(envelope) => Some(pb::story::Ending::Failure(digest_to(envelope))),
@@ -34,6 +36,7 @@ pub(super) fn story_from(story: Option<pb::Story>, what: &'static str) -> Result
         cause: story.cause.into(),
         request: story.request.map(request_from).unwrap_or_default(),
         worker: worker_from(story.worker),
+        note: story.note.map(|note| note_from(note, what)).transpose()?,
         ending: match story.ending {
             None => Ending::Open,
             Some(pb::story::Ending::Failure(envelope)) => Ending::Failure(digest_from(&envelope, what)?),
@@ -55,7 +58,29 @@ pub(super) fn write_story(to: &mut Vec<u8>, field: u8, story: &Story) {
         }
         wire::number(to, 6, worker_to(story.worker).into());
         wire::number(to, 7, story.dated_at.map_or(0, LogTime::unix_ms));
+        if let Some(note) = story.note {
+            wire::bytes(to, 8, &prost::Message::encode_to_vec(&note_to(note)));
+        }
     });
+}
+
+fn note_to(note: Note) -> pb::CheckNote {
+    let kind = match note.kind {
+        NoteKind::Ended => 1,
+        NoteKind::Undecided => 2,
+        NoteKind::Cleared => 3,
+    };
+    pb::CheckNote { at: Some(token_to(note.at)), kind }
+}
+
+fn note_from(note: pb::CheckNote, what: &'static str) -> Result<Note, CodecError> {
+    let kind = match note.kind {
+        1 => NoteKind::Ended,
+        2 => NoteKind::Undecided,
+        3 => NoteKind::Cleared,
+        _ => return Err(CodecError::Field { what, field: "note" }),
+    };
+    Ok(Note { at: token_from(note.at, what)?, kind })
 }
 
 pub(super) fn worker_to(worker: Option<Worker>) -> u32 {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::group::{HeldSince, require_parsed};
+use super::group::{HeldFor, HeldSince, require_parsed};
 use super::record_writes::RecordVersion;
 use super::{DueRecord, GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, EndpointName, Epoch, HomeId, RecordKey, TenantId};
@@ -216,7 +216,7 @@ impl GroupBatch {
         self.index(key, RecordRow::InProgress, before.is_some_and(is_in_progress), after.is_some_and(is_in_progress));
         let has_failed = |record: &MergedRecord| record.story.as_ref().is_some_and(|story| story.is_failure());
         self.index(key, RecordRow::Failed, before.is_some_and(has_failed), after.is_some_and(has_failed));
-        self.count(key, Waiting::ForVerdict, before.and_then(merged_held_since), after.and_then(merged_held_since));
+        self.count_held(key, before.and_then(merged_held_since), after.and_then(merged_held_since));
         let [was, is] = [before, after].map(|record| record.and_then(merged_suspended_since));
         self.count(key, Waiting::ToFinish, was, is);
         self.index_kept(key, before.and_then(merged_kept_since), after.and_then(merged_kept_since));
@@ -233,8 +233,9 @@ impl GroupBatch {
     }
 }
 
-pub(super) fn merged_held_since(record: &MergedRecord) -> HeldSince<'_> {
-    record.endpoint().zip(record.held_since())
+pub(super) fn merged_held_since(record: &MergedRecord) -> HeldFor<'_> {
+    let since = record.endpoint().zip(record.held_since())?;
+    Some((if record.is_open_to_check() { Waiting::ForVerdict } else { Waiting::ForPerson }, since))
 }
 
 pub(super) fn merged_suspended_since(record: &MergedRecord) -> HeldSince<'_> {

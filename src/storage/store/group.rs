@@ -140,7 +140,7 @@ impl GroupBatch {
         }
         self.index_unfinished(key, before.is_some_and(Record::is_unfinished), after.is_unfinished());
         self.index(key, RecordRow::Failed, before.is_some_and(Record::has_failed), after.has_failed());
-        self.count(key, Waiting::ForVerdict, before.and_then(held_since), held_since(after));
+        self.count_held(key, before.and_then(held_since), held_since(after));
         self.count(key, Waiting::ToFinish, before.and_then(suspended_since), suspended_since(after));
         self.index_kept(key, before.and_then(kept_since), kept_since(after));
         size(key, after, encoded)
@@ -171,6 +171,15 @@ impl GroupBatch {
         }
     }
 
+    pub(super) fn count_held(&mut self, key: &RecordKey, before: HeldFor<'_>, after: HeldFor<'_>) {
+        if let Some((waiting, since)) = before {
+            self.count(key, waiting, Some(since), None);
+        }
+        if let Some((waiting, since)) = after {
+            self.count(key, waiting, None, Some(since));
+        }
+    }
+
     /// Removes and returns the changes of held keys.
     pub(crate) fn take_held(&mut self) -> Vec<HeldChange> {
         std::mem::take(&mut self.held)
@@ -193,7 +202,7 @@ impl GroupBatch {
         self.records.remove(key, record.expires_at(), record.envelopes());
         self.index_unfinished(key, record.is_unfinished(), false);
         self.index(key, RecordRow::Failed, record.has_failed(), false);
-        self.count(key, Waiting::ForVerdict, held_since(record), None);
+        self.count_held(key, held_since(record), None);
         self.count(key, Waiting::ToFinish, suspended_since(record), None);
         self.index_kept(key, kept_since(record), None);
         if record.active_grant().is_some() {
@@ -434,8 +443,14 @@ impl GroupStore {
 /// The endpoint of a counted key, and when its request began. `None` for any other key.
 pub(super) type HeldSince<'a> = Option<(&'a EndpointName, LogTime)>;
 
-pub(super) fn held_since(record: &Record) -> HeldSince<'_> {
-    (record.state() == RecordState::OutcomeUnknown).then(|| (&record.endpoint, record.began_at().unwrap_or_default()))
+/// The same for a held key, with what it waits for.
+pub(super) type HeldFor<'a> = Option<(Waiting, (&'a EndpointName, LogTime))>;
+
+pub(super) fn held_since(record: &Record) -> HeldFor<'_> {
+    (record.state() == RecordState::OutcomeUnknown).then(|| {
+        let waiting = if record.awaits_check() { Waiting::ForVerdict } else { Waiting::ForPerson };
+        (waiting, (&record.endpoint, record.began_at().unwrap_or_default()))
+    })
 }
 
 pub(super) fn suspended_since(record: &Record) -> HeldSince<'_> {

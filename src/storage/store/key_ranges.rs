@@ -131,7 +131,9 @@ impl GroupStore {
         if matches!(index, KeyedRows::Kept) {
             count(Waiting::ToRun, own.and_then(kept_since).or(merged.and_then(merged_kept_since)));
         } else {
-            count(Waiting::ForVerdict, own.and_then(held_since).or(merged.and_then(merged_held_since)));
+            if let Some((waiting, since)) = own.and_then(held_since).or(merged.and_then(merged_held_since)) {
+                count(waiting, Some(since));
+            }
             count(Waiting::ToFinish, own.and_then(suspended_since).or(merged.and_then(merged_suspended_since)));
         }
         Ok(())

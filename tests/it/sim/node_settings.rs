@@ -86,6 +86,7 @@ pub(super) fn settings(
         } else {
             RootKeys::default()
         },
+        checks_file: None,
         scrub_interval: setting.scrub_interval,
         background_threads: 2,
         block_cache_bytes: 8 * 1024 * 1024,

@@ -65,8 +65,7 @@ impl WebhookSender {
             .find(|sender| !sender.signed(headers).signatures.is_empty())
     }
 
-    /// Signs an old delivery again, as its sender would at `now_unix_ms`. It gets a signature by each secret, or by the
-    /// first if the sender has room for only one.
+    /// Signs an old delivery again, like [`WebhookSender::sign`].
     ///
     /// # Errors
     /// If a secret is not valid, or the old signature is by none of them: a forgery must not get a real signature.
@@ -76,8 +75,22 @@ impl WebhookSender {
         (headers, body): (&mut HeaderMap, &[u8]),
         now_unix_ms: u64,
     ) -> Result<(), &'static str> {
+        Webhook::new(self, secrets)?.check_signature(headers, body)?;
+        self.sign(secrets, (headers, body), now_unix_ms)
+    }
+
+    /// Signs a delivery as its sender would at `now_unix_ms`. It gets a signature by each secret, or by the first if the
+    /// sender has room for only one.
+    ///
+    /// # Errors
+    /// If a secret is not valid.
+    pub fn sign<S: AsRef<str>>(
+        self,
+        secrets: &[S],
+        (headers, body): (&mut HeaderMap, &[u8]),
+        now_unix_ms: u64,
+    ) -> Result<(), &'static str> {
         let webhook = Webhook::new(self, secrets)?;
-        webhook.check_signature(headers, body)?;
         let (now, [id, time, signature]) = ((now_unix_ms / 1_000).to_string(), standard_names(headers));
         let sign = |prefix: String| Vec::from_iter(webhook.macs(&prefix, body).map(|mac| mac.finalize().into_bytes()));
         let lines = match self {

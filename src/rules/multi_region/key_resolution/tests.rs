@@ -184,7 +184,7 @@ fn later_phases_of_a_grant_are_imported_once() {
     let again = take(&extended, &longer(2_000));
     assert_eq!(lease(&again), Some((2_000, 6)));
     assert_eq!(then(&again, CommandKind::Lapse { token, lease_revision: 5 }), None, "that lease was replaced");
-    let shortened = then(&again, CommandKind::Extend { token, lease_ms: 300, cause: None }).unwrap();
+    let shortened = then(&again, CommandKind::Extend { token, lease_ms: 300, cause: None, has_ended: false }).unwrap();
     assert_eq!(read_with(&home, Some(&shortened), &longer(2_000)), up_to_date);
     let lapsed = then(&again, CommandKind::Lapse { token, lease_revision: 6 }).unwrap();
     let mut all = longer(2_000);

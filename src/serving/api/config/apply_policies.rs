@@ -19,6 +19,7 @@ use crate::rules::cluster_config::command::{ConfigChange, ConfigCommand, PolicyS
 use crate::rules::cluster_config::fingerprint_selection::SelectionSpec;
 use crate::rules::policy::Severity;
 use crate::rules::policy::diff::{self, Change};
+use crate::rules::policy::document::Document;
 use crate::rules::policy::exemption;
 use crate::rules::policy::lint::{Level, lint};
 use crate::rules::policy::set::{self, PolicySet};
@@ -38,19 +39,22 @@ pub(in crate::serving::api) async fn apply(
     let sources: Vec<PolicySource> =
         sources.into_iter().map(|source| PolicySource { name: source.name, text: source.text }).collect();
     let now_unix_ms = clock::wall_unix_ms();
-    let (mut sources, policies, ignores_fields) = on_blocking_thread(move || {
+    let (mut sources, policies, new_field) = on_blocking_thread(move || {
         let set = parse_policies(&sources, now_unix_ms)?;
-        let ignores_fields = set.policies().values().any(|policy| policy.document.caller_ignores.is_some());
-        Ok((sources, summaries(&set), ignores_fields))
+        let new_field = set.policies().values().find_map(|policy| {
+            let Document { caller_ignores, check, .. } = &policy.document;
+            caller_ignores.as_ref().map(|_| "caller_ignores").or(check.as_ref().map(|_| "check"))
+        });
+        Ok((sources, summaries(&set), new_field))
     })
     .await?;
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
     let (config, unnamed) = (region.cluster_config(), region.config().unnamed_severity());
-    if ignores_fields && !config.version.has_owner_fields() {
+    if let Some(field) = new_field.filter(|_| !config.version.has_new_policy_fields()) {
         let text =
-            "caller_ignores needs version 18 of the cluster: finish the upgrade with `holdfast ctl upgrade finish`";
-        return Err(invalid_request(InvalidInput::Policies(text.to_owned())));
+            format!("{field} needs version 18 of the cluster: finish the upgrade with `holdfast ctl upgrade finish`");
+        return Err(invalid_request(InvalidInput::Policies(text)));
     }
     // If the files were compared with another revision, the proposal is refused for that reason.
     if config.revision() == expected_revision {

@@ -182,7 +182,7 @@ pub(super) fn checkpoint(checkpoint: v1::CheckpointData) -> Result<Checkpoint, A
     Ok(Checkpoint::new(name.into(), data.as_ref().into()))
 }
 
-pub(super) fn envelope(envelope: v1::Envelope, max_body_bytes: usize) -> Result<Envelope, ApiError> {
+pub(crate) fn envelope(envelope: v1::Envelope, max_body_bytes: usize) -> Result<Envelope, ApiError> {
     let v1::Envelope { status, headers, body } = envelope;
     let status = if STATUSES.contains(&status) { u16::try_from(status).ok() } else { None };
     let Some(status) = status else {

@@ -89,7 +89,7 @@ async fn forwarded_calls_on_a_grant_have_the_same_responses_as_local_ones() {
     let checkpoint = Checkpoint::new("half".into(), Box::new([1, 2]));
     let stored = served(&node, &CheckpointCall { grant: named.clone(), checkpoint }).await;
     assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
-    let extended = served(&node, &ExtendCall { grant: named, lease_ms: 70_000, cause: None }).await;
+    let extended = served(&node, &ExtendCall { grant: named, lease_ms: 70_000, cause: None, has_ended: false }).await;
     assert_eq!(extended.outcome, Some(extend_response::Outcome::Extended(v1::Extended { lease_ms: 70_000 })));
     let found = served(&node, &LookupCall(key("a"))).await;
     assert_eq!(found, LookupCall(key("a")).serve(&node.region, test_deadline()).await.unwrap());

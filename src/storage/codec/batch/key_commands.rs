@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::{KeyOperation, WHAT, direct};
 use crate::base::ids::{EndpointName, Epoch, FencingToken, HomeId, IdError, IdempotencyKey, RecordKey, TenantId};
+use crate::rules::reservation::check::CheckAnswer;
 use crate::rules::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use crate::rules::reservation::correct::Correction;
 use crate::storage::codec::delivery::{keep_from, keep_to};
@@ -61,10 +62,11 @@ fn kind_to(kind: &CommandKind, envelope: &Bytes) -> pb::key_command::Kind {
         CommandKind::Reserve(reserve) => To::Reserve(reserve_to(reserve)),
         CommandKind::Complete(complete) => To::Complete(complete_to(complete, envelope)),
         CommandKind::Release { token } => To::Release(token_to(*token)),
-        CommandKind::Extend { token, lease_ms, cause } => To::Extend(pb::Extend {
+        CommandKind::Extend { token, lease_ms, cause, has_ended } => To::Extend(pb::Extend {
             token: Some(token_to(*token)),
             lease_ms: *lease_ms,
             cause: cause_to(cause.as_deref()),
+            ended: *has_ended,
         }),
         CommandKind::Checkpoint { token, checkpoint } => To::Checkpoint(pb::CheckpointAt {
             token: Some(token_to(*token)),
@@ -90,6 +92,13 @@ fn kind_to(kind: &CommandKind, envelope: &Bytes) -> pb::key_command::Kind {
         CommandKind::Void { token } => To::Void(token_to(*token)),
         CommandKind::Presume(presume) => To::Presume(registration::presume_to(presume)),
         CommandKind::Keep(keep) => To::Keep(keep_to(keep)),
+        CommandKind::Check(answer) => To::Check(pb::CheckAnswer {
+            answer: Some(pb::Resolve {
+                token: Some(token_to(answer.token)),
+                ..verdict_to(answer.verdict.unwrap_or(KeyVerdict::NotExecuted), ("", &answer.url), envelope)
+            }),
+            undecided: answer.verdict.is_none(),
+        }),
         CommandKind::Correct(correction) => To::Correct(pb::Correct {
             verdict: Some(verdict_to(correction.verdict, (&correction.actor, &correction.reason), envelope)),
             attempt: Some(attempt_to(&correction.attempt)),
@@ -186,10 +195,12 @@ fn kind_from(kind: pb::key_command::Kind, names: &mut NameCache) -> Result<(Comm
             (CommandKind::Complete(Box::new(complete_from(complete, names)?)), envelope)
         }
         From::Release(token) => plain(CommandKind::Release { token: token_from(Some(token), WHAT)? }),
-        From::Extend(extend) => {
-            let cause = cause_from(extend.cause);
-            plain(CommandKind::Extend { token: token_from(extend.token, WHAT)?, lease_ms: extend.lease_ms, cause })
-        }
+        From::Extend(extend) => plain(CommandKind::Extend {
+            token: token_from(extend.token, WHAT)?,
+            lease_ms: extend.lease_ms,
+            cause: cause_from(extend.cause),
+            has_ended: extend.ended,
+        }),
         From::Checkpoint(at) => plain(CommandKind::Checkpoint {
             token: token_from(at.token, WHAT)?,
             checkpoint: checkpoint_from(required(at.checkpoint, WHAT, "checkpoint")?),
@@ -233,8 +244,16 @@ fn kind_from(kind: pb::key_command::Kind, names: &mut NameCache) -> Result<(Comm
         }
         From::Presume(presume) => plain(CommandKind::Presume(Box::new(registration::presume_from(presume)?))),
         From::Keep(keep) => plain(CommandKind::Keep(Box::new(keep_from(keep, WHAT)?))),
+        From::Check(check) => check_from(check)?,
         From::Void(token) => plain(CommandKind::Void { token: token_from(Some(token), WHAT)? }),
     })
+}
+
+fn check_from(check: pb::CheckAnswer) -> Result<(CommandKind, Bytes), CodecError> {
+    let resolve = required(check.answer, WHAT, "answer")?;
+    let verdict = (!check.undecided).then(|| verdict_from(&resolve)).transpose()?;
+    let answer = CheckAnswer { token: token_from(resolve.token, WHAT)?, verdict, url: resolve.reason.into() };
+    Ok((CommandKind::Check(Box::new(answer)), resolve.envelope))
 }
 
 /// A verdict without its token.
