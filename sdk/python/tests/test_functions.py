@@ -22,7 +22,7 @@ import flask
 import pydantic
 import pytest
 from starlette.responses import StreamingResponse
-from support import REQUEST, new_name, state_of
+from support import REQUEST, eventually, granted, new_name, state_of
 from werkzeug.datastructures import MultiDict
 
 from holdfast_client import AsyncClient, Client, Digest, Envelope, NotExecutedError, Request
@@ -222,6 +222,19 @@ def test_an_endpoint_that_is_named_later(client: Client) -> None:
     client.run("k", Request.json(7), lambda _: Envelope(204))
     with pytest.raises(NotExecutedError, match="Mismatch"):
         client.run("k", Request.json(7), lambda _: Envelope(204), endpoint="refund")
+
+
+def test_a_result_that_is_no_json_is_unavailable(client: Client) -> None:
+    @client.idempotent("refund", key=lambda: 7, lapse_for=KeyError)
+    def refund() -> str:
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        refund()
+    eventually(lambda: state_of(client, "refund:7") == "outcome_unknown")
+    granted(client.claim("refund:7", "test")).complete(Envelope(200, b"re_7"))
+    with pytest.raises(NotExecutedError, match="ReplayUnavailable"):
+        refund()
 
 
 def test_an_annotation_may_be_imported_only_for_type_checking(client: Client) -> None:

@@ -209,11 +209,10 @@ class CallResult:
     def value(self, envelope: Envelope) -> Any:
         if envelope is jobs.UNAVAILABLE:
             return self._unstored
-        if header(envelope.headers, "content-type") != _typed_json.CONTENT_TYPE:
-            # An operator may have resolved the key without a body.
-            return self._codec.loads(envelope.body) if envelope.body else None
+        is_typed = header(envelope.headers, "content-type") == _typed_json.CONTENT_TYPE
         try:
-            return _typed_json.loads(envelope.body)
+            # A verdict may have given the key no body, or any text.
+            return (_typed_json if is_typed else self._codec).loads(envelope.body) if envelope.body else None
         except Exception as error:
             raise NotExecutedError(ReplayUnavailable(envelope.status)) from error
 
