@@ -1,14 +1,16 @@
 """One target with its own store, and the faults that scenarios cause in them."""
 
 import asyncio
+import base64
+import secrets
 from pathlib import Path
 
 from .bug import NO_BUG, Bug
 from .clients import Clients
-from .ledger import Ledger
+from .ledger import CHECK_PATH, Ledger
 from .link import Link
 from .overload import Overload
-from .store import Node, Store, single_node
+from .store import Node, Store, has_checks, single_node
 from .targets import MOUNTS, Server, Target
 from .values import Object
 from .wire import HOST
@@ -33,8 +35,9 @@ class Bench:
         self.ledger = Ledger()
         self.link = Link((lambda tenant: self.bugs.get(tenant, NO_BUG)) if plants_bugs else None)
         self._refusing = refusing
+        flags, policies = _check_at(self.ledger.port, folder) if has_checks() else ([], [])
         # Clients call the address that a node advertises.
-        self.store = Store([single_node(folder, "store", "--advertise", f"{HOST}:{self.link.port}")])
+        self.store = Store([single_node(folder, "store", "--advertise", f"{HOST}:{self.link.port}", *flags)], *policies)
         self._overload = Overload(self.store.nodes[0].port)
         self.server = Server(target, folder, self.ledger, [self.link.port], mounts)
 
@@ -110,3 +113,13 @@ class FaultBarrier:
             await self._bench.cause(waiting[0][0])
             for _, caused in waiting:
                 caused.set()
+
+
+def _check_at(port: int, folder: Path) -> tuple[list[str], list[Path]]:
+    """Returns the flags of a node that may ask the ledger, and the file with the policy `checked`."""
+    url, secret = f"http://{HOST}:{port}{CHECK_PATH}", base64.b64encode(secrets.token_bytes()).decode()
+    checks, policy = folder / "checks.toml", folder / "checked.toml"
+    checks.write_text(f'[[check]]\nurl = "{url}"\ntenants = ["*"]\nsecret = "whsec_{secret}"\n')
+    fields = f'endpoints = ["POST /{{mount}}/checked"]\nseverity = "high"\nlease = "2s"\ncheck = "{url}"\n'
+    policy.write_text(f"[policy.checked]\n{fields}")
+    return ["--checks-file", str(checks)], [policy]

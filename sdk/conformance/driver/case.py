@@ -136,6 +136,9 @@ class Case:
                 await self._seed(argument, step.get("of", self._id))
             case "resolve":
                 await self._resolve(argument, step.get("of", self._id))
+            case "check":
+                question = await self._bench.ledger.answer_question(step.get("of", self._id), argument)
+                require_match(step.get("expect", {}), question, "the question")
             case "redeliver":
                 await self._redeliver(argument, step["expect"])
             case "apply":

@@ -425,6 +425,10 @@ BUGS: dict[str, Bug] = {
     "never-paused": _call(
         "takes a request for a job", "reserve", lambda call: call.update(kind="job", worker="0" * 16)
     ),
+    "check-executed": _answered("calls a failure final whose key is held", "stripe-should-retry", "false"),
+    "check-not-executed": _ended("stores a failure in spite of the check", disposition="stored"),
+    "check-of-a-webhook": _skipped("keeps no delivery for the question", "keep"),
+    "check-of-a-job": _ended("releases the key of a job that has thrown", disposition="released"),
     "handler-not-now": _ended("holds the key after `NotNow`", disposition="lapses"),
     "handler-released": _ended("overrules the disposition after an exception", disposition=None),
     "no-settings-declined": _stored("takes every 402 for a challenge", lambda r: r.update(status=401)),

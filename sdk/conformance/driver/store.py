@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import functools
 import json
 import os
 import subprocess
@@ -22,6 +23,12 @@ TENANT = "conformance"
 def _program() -> Path:
     """Returns the program of the nodes. It can differ from the gateway's, to mix releases."""
     return required_path("HOLDFAST_NODE_BIN" if "HOLDFAST_NODE_BIN" in os.environ else "HOLDFAST_BIN")
+
+
+@functools.cache
+def has_checks() -> bool:
+    """Returns whether the program of the nodes can ask a check. That of 0.10.0 cannot."""
+    return "--checks-file" in subprocess.check_output([_program(), "server", "--help"], text=True)
 
 
 class Node:
@@ -109,8 +116,9 @@ async def leader_first(nodes: list[Node]) -> list[Node]:
 class Store:
     """Nodes with the suite's policies. The driver calls the first one directly."""
 
-    def __init__(self, nodes: list[Node]) -> None:
+    def __init__(self, nodes: list[Node], *lasting_policies: Path) -> None:
         self.nodes = nodes
+        self._policies = ("policies.toml", *lasting_policies)
         self._applying = asyncio.Lock()
 
     async def start(self, *more_files: Path) -> None:
@@ -132,7 +140,7 @@ class Store:
 
     async def apply(self, *more_files: str | Path) -> None:
         """Applies policies.toml, together with these files. Relative paths begin at the suite."""
-        files = [SUITE / name for name in ("policies.toml", *more_files)]
+        files = [SUITE / name for name in (*self._policies, *more_files)]
         flags = ["--address", f"http://{HOST}:{self.nodes[0].port}", "--actor", "driver", "--reason", "conformance"]
         async with self._applying:
             await output_of(_program(), "ctl", "policy", "apply", "--shorten", *flags, *files)
