@@ -21,11 +21,11 @@ class Bank:
         self.charges: list[dict[str, Any]] = []
         self.next_stall: str | None = None
         self.stalled: set[str] = set()
-        self.cancelled_below: dict[str, list[int]] = {}
+        self.cancelled_up_to: dict[str, list[int]] = {}
 
     def charge(self, reference: str, token: list[int], cents: int) -> tuple[int, object]:
         """Returns the status and the body of the answer."""
-        if token < self.cancelled_below.get(reference, token):
+        if token <= self.cancelled_up_to.get(reference, []):
             return 409, {"error": "an inquiry has cancelled this charge"}
         stall, self.next_stall = self.next_stall, None
         charge = f"ch_{len(self.charges) + 1}"
@@ -39,13 +39,13 @@ class Bank:
         return 201, {"charge": charge}
 
     def inquire(self, reference: str, token: list[int]) -> object:
-        """`cancelled` is final: a charge with an older token may still be on its way, and is refused when it comes."""
+        """`cancelled` is final: a charge with this token or a lower one may still be on its way, and is refused."""
         if reference in self.stalled:
             return {"state": "pending"}
         for charge in self.charges:
             if charge["reference"] == reference:
                 return {"state": "charged", "charge": charge["charge"]}
-        self.cancelled_below[reference] = max(token, self.cancelled_below.get(reference, token))
+        self.cancelled_up_to[reference] = max(token, self.cancelled_up_to.get(reference, []))
         return {"state": "cancelled"}
 
     def answer(self, path: str, body: dict[str, Any]) -> tuple[int, object]:

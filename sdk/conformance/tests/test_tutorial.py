@@ -17,8 +17,12 @@ from driver.processes import REPOSITORY, START_LIMIT_S, eventually, output_of, r
 PAGE = REPOSITORY / "docs/guides/tutorial.md"
 FOLD = re.compile(r"<details>\n<summary>(\w+).*?</details>", re.DOTALL)
 LANGUAGES = ["Gateway", "TypeScript", "Python", "Go", "Java", "Rust"]
-#: What a retry and the list of held keys show while the lease of the killed shop lasts.
-BEFORE_LAPSE = ('"code":"in-progress"', "no key matches")
+#: What the list of held keys shows until the lease has ended, and a retry until the check has answered.
+NOT_YET = ("no key matches", '"code":"in-progress"')
+#: Whoever could ask a check without the secret would read responses, and cancel charges.
+FORGERY = """curl -sS -o /dev/null -w '%{http_code}\\n' 127.0.0.1:8080/check -H 'content-type: application/json' \\
+    -H 'webhook-id: 1' -H "webhook-timestamp: $(date +%s)" -H 'webhook-signature: v1,AAAA' \\
+    -d '{"key":"forged","fencing_token":"1.1"}'"""
 
 
 def steps_of(text: str) -> list[tuple[str, str]]:
@@ -40,12 +44,12 @@ async def lay_out(root: Path, language: str) -> None:
     (root / "sdk").symlink_to(REPOSITORY / "sdk")
     (debug / "holdfast").symlink_to(required_path("HOLDFAST_BIN"))
     (debug / "examples").symlink_to(required_path("HOLDFAST_EXAMPLES"))
-    if language == "Python":
+    if language in ("Gateway", "Python"):
         (built / "bin/python").write_text(f'#!/bin/sh\nexec "{required_path("HOLDFAST_SDK_PYTHON")}" "$@"\n')
         (built / "bin/python").chmod(0o755)
     if language == "Go":
-        build = ["build", "-buildvcs=false", "-o", f"{built}/", "./examples/tutorial/..."]
-        await output_of("go", "-C", REPOSITORY / "sdk/go", *build)
+        build = ["build", "-buildvcs=false", "-o", f"{built}/shop", "./examples/tutorial"]
+        await output_of("go", "-C", REPOSITORY / "sdk/go/integration", *build)
 
 
 class Terminal:
@@ -81,7 +85,7 @@ class Terminal:
 
         async def is_decided() -> bool:
             nonlocal start, status
-            if any(text in printed() for text in BEFORE_LAPSE):
+            if any(text in printed() and text not in shown for text in NOT_YET):
                 start = self._screen.stat().st_size
                 status = await self._enter(command)
                 return False
@@ -138,16 +142,18 @@ class Tutorial(unittest.IsolatedAsyncioTestCase):
                 port = re.findall(r"--upstream http://127.0.0.1:(\d+)", (REPOSITORY / "README.md").read_text())[0]
                 await terminal.run(f"python3 -u -m http.server --bind 127.0.0.1 {port} &", "Serving HTTP")
                 console = re.findall(r"\((http://[^)]+/console/[^)]+)\)", text)[0]
-                for command, shown in steps_of(text.replace("$ make dev", "$ target/debug/holdfast dev &")):
+                text = re.sub(r"make dev ARGS='(.*)'", r"target/debug/holdfast dev \1 &", text)
+                for command, shown in steps_of(text):
                     await terminal.run(command, shown)
                     if "key list" in command:
                         await terminal.run(f"curl -fsS '{console}'", shown)
                 await self.crash_before_the_charge(terminal, text.partition("\n## 4.")[2])
+                self.assertRegex(await terminal.run(FORGERY, ""), r"(?m)^(401|500|502)$")
             finally:
                 await terminal.close()
 
     async def crash_before_the_charge(self, terminal: Terminal, steps: str) -> None:
-        changes = {"/after": "/before", "order-2": "order-3", ": charged": ": not charged", "ch_3": "ch_4"}
+        changes = {"/after": "/before", "order-2": "order-3", "ch_3": "ch_4"}
         for old, new in changes.items():
             steps = steps.replace(old, new)
         *commands, (list_charges, _) = steps_of(steps)

@@ -10,7 +10,7 @@
   <groupId>tutorial</groupId>
   <artifactId>tutorial</artifactId>
   <version>1</version>
-  <description>The shop and the worker of docs/guides/tutorial.md</description>
+  <description>The shop of docs/guides/tutorial.md</description>
 
   <properties>
     <java.version>25</java.version>
@@ -26,9 +26,14 @@
       <artifactId>holdfast-spring-boot-starter</artifactId>
       <version>0.11.0</version>
     </dependency>
+    <dependency>
+      <groupId>com.standardwebhooks</groupId>
+      <artifactId>standardwebhooks</artifactId>
+      <version>1.3.0</version>
+    </dependency>
   </dependencies>
 
-  <!-- The jar names its libraries, so `java -cp target/tutorial.jar` starts either class. -->
+  <!-- The jar names its libraries, so `java -cp target/tutorial.jar` starts the shop. -->
   <build>
     <finalName>tutorial</finalName>
     <plugins>

@@ -3,6 +3,7 @@
 import express from "express";
 import { Client } from "holdfast-client";
 import { executionOf, idempotency } from "holdfast-client/express";
+import { Webhook } from "standardwebhooks";
 import * as bank from "./bank.mjs";
 
 // A real service takes the user from its authentication, which runs before the middleware.
@@ -10,6 +11,17 @@ const userOf = (req) => req.get("x-user-id");
 
 const app = express();
 const client = new Client({ nodes: ["127.0.0.1:7400"] });
+const webhook = new Webhook(process.env.CHECK_SECRET);
+
+// Tells the store whether a held key has charged.
+app.post("/check", express.raw({ type: "*/*" }), async (req, res) => {
+  const question = webhook.verify(req.body, req.headers);
+  const { state, charge } = await bank.post("/inquiries", { reference: question.key, token: question.fencing_token });
+  if (state === "charged") res.json({ verdict: "executed", response: { status: 201, body: { charge } } });
+  else if (state === "cancelled") res.json({ verdict: "not_executed" });
+  else res.sendStatus(503);
+});
+
 app.use(idempotency(client, { tenant: "shop", scope: userOf }), express.json());
 
 app.post("/charges", async (req, res) => {
