@@ -78,14 +78,8 @@ every!(REPLIES, reply: KeyReply, {
     KeyReply::Ignored => "ignored",
 });
 
-/// Replies that cannot occur: an unknown outcome can be claimed, and a verdict leads to one of two states.
-const NEVER: &[&str] = &[
-    "not claimable: outcome unknown",
-    "resolved: absent",
-    "resolved: in progress",
-    "resolved: lapsed",
-    "resolved: outcome unknown",
-];
+/// Replies that cannot occur: an unknown outcome can be claimed, and a verdict leaves no key absent or running.
+const NEVER: &[&str] = &["not claimable: outcome unknown", "resolved: absent", "resolved: in progress"];
 
 every!(EVENTS, event: EventKind, {
     EventKind::Granted => "granted",
@@ -101,6 +95,7 @@ every!(EVENTS, event: EventKind, {
     EventKind::Adopted => "adopted",
     EventKind::Presumed => "presumed",
     EventKind::Kept => "kept",
+    EventKind::Undecided => "undecided",
 });
 
 every!(STATES, state: RecordState, {
@@ -203,7 +198,8 @@ fn random_lives_meet_every_answer() {
     // A grant is presumed only between regions, where the model and the simulation check it.
     // Random requests have no owner, which only adds a comparison.
     // A delivery decides no grant, and has scripts of its own.
-    let names =
-        seen.iter().map(reply).chain([too_long, "presumed", "other caller", "not kept", "kept", "acknowledged"]);
+    let elsewhere = [too_long, "presumed", "other caller", "not kept", "kept", "acknowledged"];
+    // The model has the random histories of checks.
+    let names = seen.iter().map(reply).chain(elsewhere).chain(["resolved: lapsed", "resolved: outcome unknown"]);
     complete("reply", REPLIES, NEVER, names);
 }

@@ -26,6 +26,7 @@ fn story(ending: Ending) -> Box<Story> {
         ending,
         worker: None,
         dated_at: None,
+        note: None,
     })
 }
 

@@ -16,6 +16,7 @@
 
 mod coverage;
 mod golden_bytes;
+mod golden_checks;
 mod golden_clock_jumps;
 mod golden_dates;
 mod golden_deliveries;

@@ -170,6 +170,7 @@ pub(crate) fn event(event: &HistoryEvent) -> String {
         EventKind::Adopted => "adopted",
         EventKind::Presumed => "presumed",
         EventKind::Kept => "kept",
+        EventKind::Undecided => "undecided",
     };
     let detail = if event.detail.is_empty() { String::new() } else { format!(" ({})", event.detail) };
     format!("  + {kind} {} at {}{detail}\n", event.token, event.at.unix_ms())

@@ -244,7 +244,7 @@ pub(crate) fn full_batch() -> Batch {
             complete(Some(nonce(0x01)), Some(1_000)),
             complete(None, None),
             on_key(CommandKind::Release { token: token(10) }, b""),
-            on_key(CommandKind::Extend { token: token(10), lease_ms: 5_000, cause: None }, b""),
+            on_key(CommandKind::Extend { token: token(10), lease_ms: 5_000, cause: None, has_ended: false }, b""),
             on_key(CommandKind::Checkpoint { token: token(10), checkpoint: point() }, b""),
             on_key(
                 CommandKind::Claim {

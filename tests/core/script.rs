@@ -32,11 +32,13 @@ use std::fmt::Write as _;
 
 use holdfast::base::ids::{Digest, EndpointName, Epoch, FencingToken};
 use holdfast::base::time::LogTime;
+use holdfast::rules::reservation::check::CheckAnswer;
 use holdfast::rules::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
 use holdfast::rules::reservation::delivery::{Keep, KeptDelivery};
 use holdfast::rules::reservation::presume::{Intent, Presume};
 use holdfast::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 use holdfast::rules::reservation::saga_stage::SagaStage;
+use holdfast::rules::reservation::story::RequestDetails;
 use holdfast::rules::reservation::sweep::SweepDecision;
 use holdfast::rules::reservation::{CommandKind, KeyCommand};
 
@@ -277,7 +279,7 @@ impl Arguments {
                     Some(text) => token(text),
                 },
                 terms: self.terms(),
-                request: None,
+                request: self.text("story").map(|_| RequestDetails::default()),
                 worker: None,
             })),
             "complete" => CommandKind::Complete(Box::new(Complete {
@@ -296,7 +298,17 @@ impl Arguments {
                 token: self.token(),
                 lease_ms: self.small("lease").unwrap_or(30_000),
                 cause: None,
+                has_ended: self.text("ended").is_some(),
             },
+            "check" => CommandKind::Check(Box::new(CheckAnswer {
+                token: self.token(),
+                verdict: match self.needed("answer").as_str() {
+                    "unknown" => None,
+                    "no" => Some(KeyVerdict::NotExecuted),
+                    name => Some(KeyVerdict::Executed(envelope(name))),
+                },
+                url: "http://shop/check".into(),
+            })),
             "checkpoint" => self.checkpoint(),
             "claim" => CommandKind::Claim {
                 scope: match self.text("scope").as_deref() {

@@ -172,7 +172,7 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
         })),
         Ask::Release { token: named } => CommandKind::Release { token: token(*named) },
         Ask::Extend { token: named, lease_ms } => {
-            CommandKind::Extend { token: token(*named), lease_ms: *lease_ms, cause: None }
+            CommandKind::Extend { token: token(*named), lease_ms: *lease_ms, cause: None, has_ended: false }
         }
         Ask::Checkpoint { token: named, name } => CommandKind::Checkpoint {
             token: token(*named),

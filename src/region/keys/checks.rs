@@ -2,8 +2,6 @@
 //!
 //! `serving/checks` sends the question, and `reservation::check` decides what an answer changes.
 
-use std::sync::{Mutex, PoisonError};
-
 use bytes::Bytes;
 
 use crate::base::clock::Monotonic;
@@ -14,8 +12,6 @@ use crate::region::failure::Failure;
 use crate::region::keys::KeyService;
 use crate::region::keys::granted_keys::reply_error;
 use crate::region::keys::leader_call::LeaderCall;
-use crate::reports::health::Finding;
-use crate::reports::health::kinds::{self, MAX_OF_A_KIND};
 use crate::rules::multi_region::key_resolution::may_ask_check;
 use crate::rules::reservation::check::CheckAnswer;
 use crate::rules::reservation::{CommandKind, KeyReply, Record};
@@ -36,10 +32,6 @@ pub(crate) struct Question {
     pub(crate) began_at: LogTime,
     pub(crate) delivery: Option<pb::Delivery>,
 }
-
-/// Why checks give this node no answers, each as a sentence.
-#[derive(Debug, Default)]
-pub(crate) struct SilentChecks(Mutex<Vec<String>>);
 
 impl KeyService {
     /// Reads the question about a key, with the epoch in which its answer counts. `None` if the key must not be asked about.
@@ -120,19 +112,6 @@ impl LeaderCall<'_> {
     pub(super) fn expects_check(&self, key: &RecordKey) -> Result<bool, Failure> {
         let record = self.partition.read(self.partition.group.record(key))?;
         Ok(record.is_some_and(|record| record.expects_check(self.partition.date())))
-    }
-}
-
-impl SilentChecks {
-    pub(crate) fn replace(&self, reasons: impl Iterator<Item = String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reasons.take(MAX_OF_A_KIND).collect();
-    }
-
-    pub(crate) fn findings(&self) -> Vec<Finding> {
-        let advice = "Its held keys wait, and their callers retry. Repair the check, or the node's checks_file. The store \
-            asks again by itself.";
-        let finding = |summary: &String| Finding { kind: &kinds::CHECK_SILENT, summary: summary.clone(), advice };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(finding).collect()
     }
 }
 

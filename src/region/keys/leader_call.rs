@@ -34,6 +34,7 @@ use crate::rules::multi_region::vote_table::RegistrationCommand;
 use crate::rules::policy::Consistency;
 use crate::rules::reservation::command::{CommandKind, KeyCommand};
 use crate::rules::reservation::import::Import;
+use crate::rules::reservation::record::OnLapse;
 use crate::rules::reservation::{KeyReply, Record};
 use crate::storage::codec::batch::{ImportOperation, KeyOperation, LogOperation};
 
@@ -308,12 +309,21 @@ impl<'a> LeaderCall<'a> {
 
     /// Called before a lapse is proposed. If the grant is of an earlier epoch, another region may have extended its
     /// lease: that is imported, and the lapse then names an outdated lease and changes nothing.
+    ///
+    /// # Errors
+    /// Also while such an extension cannot be known, if the key would be held. A check would be asked about a running attempt.
     pub(crate) async fn refresh_lease(&self, key: &RecordKey) -> Result<(), Failure> {
-        let epoch = self.scope.epoch();
-        let is_older = |record: Record| record.active_grant().is_some_and(|holding| holding.token.epoch < epoch);
-        let partition = self.partition;
-        if partition.global_view.is_some() && partition.read(partition.group.record(key))?.is_some_and(is_older) {
-            self.import_grants(key).await?;
+        let Some(view) = &self.partition.global_view else { return Ok(()) };
+        let record = self.partition.read(self.partition.group.record(key))?;
+        let running = record.and_then(|record| Some((record.active_grant()?.token.epoch, record.terms.on_lapse)));
+        let Some((granted_in, on_lapse)) = running.filter(|(epoch, _)| *epoch < self.scope.epoch()) else {
+            return Ok(());
+        };
+        // Before the import, so that an epoch which is settled meanwhile has its extensions imported.
+        let is_hidden = view.replica.home(&self.home).is_some_and(|home| home.may_hide_extension(granted_in));
+        self.import_grants(key).await?;
+        if is_hidden && on_lapse == OnLapse::Hold {
+            return Err(region_unreachable("an unreachable region may have extended the lease"));
         }
         Ok(())
     }

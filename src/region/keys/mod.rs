@@ -32,14 +32,15 @@ mod resolve;
 mod response_filters;
 pub(super) mod revalidation;
 mod routing;
+mod silent_checks;
 pub(super) mod token_signer;
 pub(super) mod voter;
 
 use std::sync::Arc;
 
-use self::checks::SilentChecks;
 use self::losses::ClientsAhead;
 use self::other_callers::OtherCallers;
+use self::silent_checks::SilentChecks;
 use self::token_signer::TokenSigner;
 use crate::base::ids::RegionName;
 use crate::consensus::peers::Peers;

@@ -229,6 +229,12 @@ impl Home {
         is_over || self.is_wholly_global(epoch)
     }
 
+    /// Whether a region that is cut off may have extended the lease of a grant of this epoch (R26): it has acted since.
+    #[must_use]
+    pub fn may_hide_extension(&self, grant: Epoch) -> bool {
+        self.ended.iter().any(|ended| ended.epoch > grant && !self.trusts(ended.epoch))
+    }
+
     /// Whether the region may void a grant that it returned to no call, while `open` is its open epoch.
     ///
     /// It may not void a grant of an earlier epoch: another region may have returned it. Nor may it where every key is

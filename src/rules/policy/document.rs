@@ -56,7 +56,7 @@ pub struct Document {
     pub on_lapse: Option<OnLapse>,
 
     /// The URL at which the store asks the service whether a held key was executed. Each node needs it in its `checks_file`
-    #[schemars(length(min = 1, max = limits::MAX_CHECK_URL_BYTES))]
+    #[schemars(url)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check: Option<String>,
 

@@ -52,6 +52,8 @@ impl CheckClient {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert("webhook-id", HeaderValue::try_from(id).map_err(|error| describe(&error))?);
         if !secrets.is_empty() {
+            // Without this header, `sign` would use the names of Svix, which the libraries for Standard Webhooks do not read.
+            headers.insert("webhook-signature", HeaderValue::from_static("v1,"));
             WebhookSender::Standard.sign(secrets, (&mut headers, body.as_bytes()), now_unix_ms)?;
         }
         let mut response = self.http.post(&self.url).headers(headers).body(body).send().await.map_err(failure)?;

@@ -29,6 +29,7 @@ impl FactLog {
             CommandKind::Presume(_) => unreachable!("a random history has one region"),
             CommandKind::Correct(_) => unreachable!("corrections have a model of their own"),
             CommandKind::Keep(_) => unreachable!("a random history has no webhook"),
+            CommandKind::Check(_) => unreachable!("the model has the random histories of checks"),
             CommandKind::Complete(complete) => self.complete(complete, context),
             CommandKind::Release { token } => {
                 if runs(*token) || self.ran_out_last(*token) || self.is_released(*token) {
