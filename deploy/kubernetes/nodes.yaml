@@ -205,7 +205,7 @@ spec:
         name: data
         # The API server refuses a change here, and with it one of `replicas`: the number of pods is not that of the voters.
         annotations:
-          holdfast/shape: cluster.id=payments partitions=16 tenants=registered region=eu nodes=3 firstNodeId=1
+          holdfast/shape: cluster.id=payments partitions=4 tenants=registered region=eu nodes=3 firstNodeId=1
       spec:
         accessModes: [ReadWriteOnce]
         resources:

@@ -32,7 +32,7 @@ data:
     region_file = "/etc/holdfast/settings/region.toml"
   region.toml: |
     cluster_id = "payments"
-    partitions = 16
+    partitions = 4
     tenants = "registered"
     [[node]]
     id = 1

@@ -3,8 +3,8 @@ image:
   repository: registry.example.com/holdfast
 cluster:
   id: payments
-  # Cannot be changed later. For a new cluster, 4 are usually enough, and faster: docs/guides/capacity.md.
-  partitions: 16
+  # Cannot be changed later. docs/guides/capacity.md says when a cluster needs more.
+  partitions: 4
 region: eu
 tls:
   secretName: holdfast-tls

@@ -200,8 +200,11 @@ pub(crate) const MAX_TENANT_ENDPOINTS: usize = 10_000;
 pub(crate) const MAX_RETRACTIONS: usize = 32;
 /// Bytes of the cause of an attempt, and of a correlation id. Longer ones are cut, since they only inform a person.
 pub(crate) const MAX_STORY_TEXT_BYTES: usize = 128;
-/// Keys that one verdict on many keys takes. Their list is in memory: about 100 MB.
-pub(crate) const MAX_BULK_VERDICT_KEYS: usize = 1_000_000;
+/// Keys that a verdict on many counts before it begins, and that it keeps in memory later: two seconds of listing.
+pub(crate) const MAX_BULK_VERDICT_KEYS: usize = 10_000;
+/// A failure shows that requests which begin within this time after it have met the trouble from their start, in
+/// milliseconds. The lower bound covers the clocks of nodes. Beyond the upper one, the failure may be unrelated.
+pub(crate) const OUTAGE_EVIDENCE_MS: RangeInclusive<u64> = 100..=5_000;
 /// Calls that such a verdict has in flight: enough to share the syncs of the log, and too few to delay orders.
 pub(crate) const BULK_VERDICT_CALLS: usize = 128;
 /// Keys that its report names as unchanged. Further ones are counted.
@@ -244,10 +247,8 @@ pub(crate) const MIN_RATE_WINDOW_MS: u64 = 10_000;
 pub(crate) const MAX_FOUNDERS: usize = 9;
 /// Partitions of a cluster, fixed when it is created.
 pub(crate) const PARTITIONS: RangeInclusive<u16> = 1..=1_024;
-/// Partitions of a cluster, by default.
-pub(crate) const DEFAULT_PARTITIONS: u16 = 16;
-/// Partitions of `holdfast dev`.
-pub(crate) const DEV_PARTITIONS: u16 = 4;
+/// Partitions of a new cluster, by default. They have room for 120 GiB, and with 16 a busy cluster is half as fast.
+pub(crate) const DEFAULT_PARTITIONS: u16 = 4;
 
 /// Records of running grants that a group keeps in memory. With the next limit, that is at most 1 MiB for each group.
 pub(crate) const MAX_RUNNING_RECORDS: usize = 512;

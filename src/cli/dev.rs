@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 
 use crate::base::humanize;
-use crate::base::limits;
 use crate::base::telemetry;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Creation, serve};
@@ -219,7 +218,6 @@ impl DevData {
         let settings = Settings {
             data_dir: Some(self.path.clone()),
             region: Some("local".to_owned()),
-            partitions: Some(limits::DEV_PARTITIONS),
             tenants: Some(AllowedTenants::Any.to_string()),
             ..settings
         };

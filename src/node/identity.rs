@@ -26,7 +26,9 @@ pub(super) fn expected_identity(
                 Some(found) => found.cluster_id.clone(),
                 None => random_name()?,
             };
-            created_identity(cluster_id, shape, found)
+            let created = created_identity(cluster_id, shape, found);
+            let kept = found.filter(|_| !settings.names_partitions);
+            pb::Identity { partitions: kept.map_or(created.partitions, |found| found.partitions), ..created }
         }
         ClusterSource::RegionFile(plan) => created_identity(plan.cluster_id.clone(), &plan.cluster_shape, found),
         ClusterSource::Join(join) => {

@@ -49,6 +49,8 @@ pub struct NodeSettings {
     pub node_id: u64,
     /// How the node gets its cluster.
     pub cluster_source: ClusterSource,
+    /// The settings name the number of partitions. If not, a single node keeps that of its data directory.
+    pub names_partitions: bool,
     /// What to do if the data directory is empty while the cluster knows this node.
     pub on_lost_disk: OnLostDisk,
     /// The severity of endpoints without a policy.

@@ -165,7 +165,7 @@ def test_a_bad_image_stops_one_node_without_lookup(namespace: Namespace, release
     namespace.sync({}, released)
     namespace.wait_for("1")
     namespace.fall_behind("holdfast-1")
-    namespace.sync(image("bad"))
+    namespace.sync(image("bad") | {"cluster": {"partitions": 16}})
     namespace.assert_update_waits(at="holdfast-3")
 
     namespace.kubelet.behind.clear()
@@ -189,6 +189,22 @@ def test_a_new_pod_that_runs_but_is_not_ready_is_replaced(namespace: Namespace) 
     namespace.kubelet.behind.clear()
     namespace.wait_for("2")
     assert namespace.kubelet.stopped == ONE_AT_A_TIME
+
+
+def test_a_release_keeps_the_partitions_of_the_old_default(namespace: Namespace, released: Path) -> None:
+    def partitions(release: str) -> list[str]:
+        manifest = namespace.plane.run("helm", "get", "manifest", release, f"--namespace={namespace.name}").stdout
+        return re.findall(r"partitions ?= ?(\d+)", manifest)
+
+    namespace.helm({}, chart=released)
+    namespace.wait_for("1")
+    namespace.kubelet.wait("the upgrade", lambda: not namespace.helm(image("2"), check=False).stderr)
+    assert partitions("holdfast") == ["16", "16"]
+    namespace.plane.run("helm", "uninstall", "holdfast", f"--namespace={namespace.name}")
+    namespace.helm({})
+    assert partitions("holdfast") == ["16", "16"]
+    namespace.helm({}, release="new")
+    assert partitions("new") == ["4", "4"]
 
 
 def test_an_upgrade_from_the_released_chart(namespace: Namespace, released: Path) -> None:

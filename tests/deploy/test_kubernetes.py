@@ -350,7 +350,7 @@ def test_a_region_in_containers(network: Network, processes: Processes, tmp_path
 @pytest.mark.soak
 def test_an_update_with_default_settings_fails_no_call(cluster: Cluster) -> None:
     kubelet = cluster.kubelet
-    defaults = {"cluster": {"partitions": 16}, "settings": {"linger_ms": 5000}}
+    defaults = {"cluster": {"partitions": None}, "settings": {"linger_ms": 5000}}
     cluster.create(defaults)
     done = threading.Event()
 

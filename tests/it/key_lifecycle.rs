@@ -177,3 +177,16 @@ async fn a_data_directory_belongs_to_one_node() -> anyhow::Result<()> {
     );
     node.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_the_setting_a_new_node_has_4_partitions_and_an_old_one_keeps_its_16() -> anyhow::Result<()> {
+    let (new, old) = (TestFolder::new()?, TestFolder::new()?);
+    old.start().server().flag("--partitions", 16).run().await?.stop().await?;
+    for (place, expected) in [(new, 4), (old, 16)] {
+        let node = place.start().server().without("--partitions").run().await?;
+        let epochs = crate::http::get(node.address(), "/v1/epochs").await?.json()?;
+        ensure!(epochs.get("partitions") == Some(&expected.into()), "{epochs}");
+        node.stop().await?;
+    }
+    Ok(())
+}

@@ -59,7 +59,7 @@ struct Flags {
     #[arg(long, default_value = "10000000")]
     stored_keys: u64,
 
-    /// Partitions of holdfast9. The other stores of Holdfast have 16, the default of a node
+    /// Partitions of holdfast9. The other stores of Holdfast have 4, the default of a node
     #[arg(long, default_value = "4")]
     partitions: NonZeroU16,
 

@@ -144,7 +144,7 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_NODE_ID", hide_env_values = true, value_name = "NUMBER")]
     pub(crate) node_id: Option<u64>,
 
-    /// Number of partitions of the key space. Cannot be changed after the cluster was created
+    /// Number of partitions of the key space. Cannot be changed later: if it is not set, a node keeps that of its data
     #[arg(long, env = "HOLDFAST_PARTITIONS", hide_env_values = true, value_name = "COUNT")]
     pub(crate) partitions: Option<u16>,
 

@@ -100,7 +100,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
     let issuers = security::issuers(&settings)?;
     let checks_file = security::checks_file(&settings)?;
     let health_listen = cluster_source::health_listen(&settings, &addresses, plan.as_ref())?;
-    let requires_health_port = settings.health_listen.is_some();
+    let (requires_health_port, names_partitions) = (settings.health_listen.is_some(), settings.partitions.is_some());
     let origin = cluster_source::cluster_source(&settings, plan)?;
     let settings = settings.or(Settings::defaults()).or(Settings::for_machine(Machine::detect()));
     let node = NodeSettings {
@@ -120,6 +120,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         checks_file,
         node_id: bounded("node_id", settings.node_id)?,
         cluster_source: origin,
+        names_partitions,
         on_lost_disk: parsed("on_lost_disk", settings.on_lost_disk)?,
         severity: parsed("severity", settings.severity)?,
         fingerprint_version: match settings.fingerprint_version {

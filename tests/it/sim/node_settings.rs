@@ -87,6 +87,7 @@ pub(super) fn settings(
             RootKeys::default()
         },
         checks_file: None,
+        names_partitions: true,
         scrub_interval: setting.scrub_interval,
         background_threads: 2,
         block_cache_bytes: 8 * 1024 * 1024,

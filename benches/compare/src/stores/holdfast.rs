@@ -23,7 +23,7 @@ use crate::program;
 
 const TENANT: &str = "bench";
 /// The default of a node. A region file has to state it.
-pub(super) const PARTITIONS: NonZeroU16 = NonZeroU16::new(16).expect("16 is not zero");
+pub(super) const PARTITIONS: NonZeroU16 = NonZeroU16::new(4).expect("4 is not zero");
 pub(super) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const SERVER: &str = "server --tenants any --linger-ms 0 --health-listen 127.0.0.1:0";
 const TOKEN_FILE: &str = "service.token";
@@ -119,7 +119,7 @@ impl Driver for Client {
     }
 }
 
-/// Runs `holdfast dev` until it has written its certificates. It is not measured, because it has fewer partitions.
+/// Runs `holdfast dev` until it has written its certificates.
 async fn create_certificates(program: &Path, cluster: &Cluster) -> Result<()> {
     let folder = cluster.dir().join("dev");
     let mut command =
