@@ -1,9 +1,11 @@
 """`holdfast drill FILE` passes with the middleware of every language, and finds the cause of each planted mistake."""
 
 import asyncio
+import base64
 import collections
 import contextlib
 import dataclasses
+import hmac
 import itertools
 import json
 import os
@@ -26,6 +28,9 @@ pay = { endpoints = ["POST /v1/charges", "PUT /v1/cards/{id}", "POST /v1/refund"
 keyed = { endpoints = ["POST /v1/payouts"], severity = "critical", stage = "required" }
 rest = { endpoints = ["*"], severity = "medium" }
 """
+CHECKED = """checked = {{ endpoints = ["POST /v1/checked/*"], severity = "high", check = "{url}" }}
+"""
+CHECK_KEY = b"the secret of the check in a test"
 #: The work of a slow handler. The drill hangs up after more than half of it.
 WORK_S = 3
 
@@ -48,10 +53,13 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         self.folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-drill-")))
         self.node = single_node(self.folder, "node")
         self.stack.callback(self.node.kill)
-        (self.folder / "pay.toml").write_text(POLICIES)
+        self.check_port = free_port()
+        self.check_url = f"http://{wire.HOST}:{self.check_port}/check"
+        (self.folder / "pay.toml").write_text(POLICIES + CHECKED.format(url=self.check_url))
         await Store([self.node]).start(self.folder / "pay.toml")
         self.asking = ["--address", f"{wire.HOST}:{self.node.port}", "--tenant", TENANT]
         self.effects = collections.Counter[str]()
+        self.executed_keys = set[str]()
         self.ledger, self.upstream = Ledger(), free_port()
         self.stack.callback((await wire.serve(self.answer_handler, self.ledger.port)).close)
         self.stack.callback((await wire.serve(self.answer_gateway, self.upstream)).close)
@@ -65,6 +73,7 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         """All bodies are equal, and have the secret. A case that is a number is the status."""
         case = request.header("conformance-case") or ""
         self.effects[case] += 1
+        self.executed_keys.add(json.loads(request.header("holdfast-key") or '""'))
         await asyncio.sleep(WORK_S if case.startswith("slow") else 0)
         if not request.header("authorization"):
             case = {"authenticates": "401", "public with a required header": "422"}.get(case, case)
@@ -72,6 +81,20 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         if case == "slow and cancelled" and self.effects[case] == 3:
             lines += "holdfast-disposition: released\r\n"
         writer.write(f"HTTP/1.1 {case if case.isdigit() else 201} X\r\n{lines}\r\n{SECRET}".encode())
+
+    async def answer_check(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
+        """The end of the question's path names its mistake."""
+        question, signature = request.json(), request.header("webhook-signature")
+        case = question["path"].rpartition("/")[2]
+        signed = f"{request.header('webhook-id')}.{request.header('webhook-timestamp')}.".encode() + request.body
+        is_signed = signature == f"v1,{base64.b64encode(hmac.digest(CHECK_KEY, signed, 'sha256')).decode()}"
+        is_admitted = is_signed or (case, bool(signature)) in {("admits-unsigned", False), ("admits-forged", True)}
+        verdict = "executed" if question["key"] in self.executed_keys else "not_executed"
+        answer: Object = {"verdict": case.removeprefix("always-") if case.startswith("always-") else verdict}
+        if answer["verdict"] == "executed":
+            answer["response"] = {"status": 201, "body": SECRET}
+        response = wire.json_response({"login": SECRET} if case == "login-page" else answer)
+        writer.write((response if is_admitted else dataclasses.replace(response, status=401)).encode())
 
     async def gateway(self, route: str, *flags: str) -> int:
         port = free_port()
@@ -157,7 +180,7 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         port = await self.gateway('endpoint_by_path = true\nprofile = "oasis"\nshared_keys = true')
         report = await self.drill("public", port, "POST /v1/payouts", "--yes", *self.asking)
         self.assertEqual(report.exit, 0, report.printed)
-        self.assertEqual(report.steps("skipped"), ["hang-up", "no-auth", "second"])
+        self.assertEqual(report.steps("skipped"), ["hang-up", "no-auth", "second", "check"])
         self.assertIn("a crash", report.document["not_tried"])
 
     async def test_a_service_with_its_own_login_passes_behind_a_gateway_without_settings(self) -> None:
@@ -178,6 +201,44 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         report = await self.drill("public with a required header", port, "POST /v1/payouts", "--yes")
         self.assertEqual(report.exit, 0, report.printed)
         self.assertIn("only called invalid", report.printed)
+
+    async def test_only_a_check_that_tells_the_truth_to_the_store_alone_passes(self) -> None:
+        self.stack.callback((await wire.serve(self.answer_check, self.check_port)).close)
+        scope = 'scope_header = "conformance-caller"'
+        named, catch_all = await self.gateway(f"endpoint_by_path = true\n{scope}"), await self.gateway(scope)
+
+        def file(name: str, tenant: str, key: bytes) -> list[str]:
+            lines = [f'url = "{self.check_url}"', f'tenants = ["{tenant}"]']
+            lines += [f'secret = "whsec_{base64.b64encode(key).decode()}"']
+            (self.folder / name).write_text("\n".join(["[[check]]", *lines]))
+            return ["--checks-file", str(self.folder / name)]
+
+        right = file("right", TENANT, CHECK_KEY)
+        cases: list[tuple[str, list[str], int, str]] = [
+            ("truthful", right, 0, "says executed (201) of the first key"),
+            ("always-not_executed", right, 1, "WOULD RUN AGAIN"),
+            ("always-executed", right, 1, "WOULD NEVER RUN"),
+            ("always-unknown", right, 1, "says unknown"),
+            ("admits-unsigned", right, 1, "without a signature"),
+            ("admits-forged", right, 1, "with a wrong signature"),
+            ("no-file", [], 2, "add --checks-file"),
+            ("other-tenant", file("other", "other", CHECK_KEY), 2, "does not allow this URL"),
+            ("other-secret", file("old", TENANT, CHECK_KEY[::-1]), 3, "responds with 401"),
+            ("login-page", right, 3, "its body is no answer"),
+        ]
+        drills = (
+            self.drill(case, named, f"POST /v1/checked/{case}", "--yes", *self.asking, *flags)
+            for case, flags, *_ in cases
+        )
+        for (case, _, code, seen), report in zip(cases, await asyncio.gather(*drills), strict=True):
+            with self.subTest(case):
+                steps = report.steps("failed") + report.steps("not-judged")
+                self.assertEqual((report.exit, steps), (code, ["check"] if code else []), report.printed)
+                self.assertIn(seen, report.printed)
+
+        report = await self.drill("hidden", catch_all, "POST /v1/checked/truthful", "--yes", *self.asking, *right)
+        self.assertEqual((report.exit, report.steps("failed")), (1, ["policy"]), report.printed)
+        self.assertRegex(report.printed, "is stricter in [^.]*check")
 
     async def test_each_mistake_is_found_with_its_cause(self) -> None:
         named, catch_all = await self.gateway("endpoint_by_path = true"), await self.gateway("")

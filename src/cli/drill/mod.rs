@@ -75,6 +75,10 @@ pub(crate) struct Drill {
     #[arg(long, value_name = "NAME", requires = "requests")]
     environment: Option<String>,
 
+    /// The nodes' file of checks. The drill needs it to try the check that the policy of a request names
+    #[arg(long, value_name = "FILE", requires = "requests")]
+    checks_file: Option<PathBuf>,
+
     /// Nodes of the deployment, in one region or several. The guarantees are verified at each of them. With a FILE there
     /// is no default, and a node is asked which policy each request has got
     #[arg(long, env = "HOLDFAST_ADDRESS", hide_env_values = true, value_name = "URL", value_delimiter = ',')]
@@ -155,8 +159,8 @@ pub(crate) fn run(drill: Drill) -> Result<Exit, CommandError> {
     match &drill.requests {
         Some(file) => {
             // Read once: the consent covers these requests, and not a later edit of the file.
-            let requests = service::prepare(&drill, file)?;
-            runtime.block_on(run_drills(&drill, async || service::run(&drill, &requests).await))
+            let inputs = service::prepare(&drill, file)?;
+            runtime.block_on(run_drills(&drill, async || service::run(&drill, &inputs).await))
         }
         None => runtime.block_on(run_drills(&drill, async || run_drill(&drill, &signature).await)),
     }

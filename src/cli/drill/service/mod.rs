@@ -1,11 +1,12 @@
 //! `holdfast drill FILE`: sends a user's own requests through their proxy, gateway or middleware, and framework.
 //!
 //! Reading order: `steps` (what is sent), `judge` (what a response proves), `store` and `protection` (which policy a key
-//! has got), `report`. `http_file`, `editor_files`, `variables` and `request` turn the file into requests, and `wire`
+//! has got), `check`, `report`. `http_file`, `editor_files`, `variables` and `request` turn the file into requests, and `wire`
 //! sends them.
 //!
 //! Headers, bodies and the values of variables may be secrets, so no message contains them.
 
+mod check;
 mod editor_files;
 mod http_file;
 mod judge;
@@ -29,14 +30,23 @@ use super::{Drill, Ended};
 use crate::base::{clock, humanize};
 use crate::cli::exit::CommandError;
 use crate::cli::output;
+use crate::serving::checks::file::AllowedChecks;
+
+/// The contents of the drill's files.
+pub(super) struct Inputs {
+    requests: Vec<Template>,
+    checks: Option<AllowedChecks>,
+}
 
 /// Reads the requests, and says which effects they can have.
 ///
 /// # Errors
-/// If the file is invalid, or the user has not consented. Nothing was sent then.
-pub(super) fn prepare(flags: &Drill, file: &Path) -> Result<Vec<Template>, CommandError> {
+/// If a file is invalid, or the user has not consented. Nothing was sent then.
+pub(super) fn prepare(flags: &Drill, file: &Path) -> Result<Inputs, CommandError> {
     let requests =
         Template::read_all(file, flags.environment.as_deref()).map_err(|why| CommandError::usage(anyhow!(why)))?;
+    let checks = flags.checks_file.as_deref().map(AllowedChecks::read).transpose();
+    let checks = checks.map_err(|why| CommandError::usage(anyhow!("--checks-file: {why}")))?;
     let origins = BTreeSet::from_iter(requests.iter().map(|request| request.origin.to_string()));
     if flags.second.is_some() && origins.len() > 1 {
         return Err(CommandError::usage(anyhow!(
@@ -59,15 +69,18 @@ pub(super) fn prepare(flags: &Drill, file: &Path) -> Result<Vec<Template>, Comma
         return Err(CommandError::usage(anyhow!("nothing was sent: {plan}. If this is a staging system, add --yes")));
     }
     output::emit_stderr(&format!("holdfast: {plan}"));
-    Ok(requests)
+    Ok(Inputs { requests, checks })
 }
 
 /// Runs one drill, and prints the result of each request when it is known.
-pub(super) async fn run(flags: &Drill, requests: &[Template]) -> Result<Ended, CommandError> {
+pub(super) async fn run(flags: &Drill, inputs: &Inputs) -> Result<Ended, CommandError> {
+    let Inputs { requests, checks } = inputs;
     let (begun, mut done) = (clock::monotonic(), Vec::new());
     let mut store = Store::open(flags, requests).await;
     for request in requests {
-        let steps = Trial::new(request).run(store.as_mut().map_err(|why| why.clone()), flags.second.as_ref()).await;
+        let steps = Trial::new(request)
+            .run(store.as_mut().map_err(|why| why.clone()), flags.second.as_ref(), checks.as_ref())
+            .await;
         let report = RequestReport { request: request.label.clone(), line: request.line, steps };
         if !flags.is_json() {
             output::emit(&report.text())?;

@@ -79,6 +79,7 @@ impl Policies {
                     "on_lapse",
                     (promised.on_lapse == OnLapse::Hold && !is_held) || (promised.insists_on_hold() && !insists),
                 ),
+                ("check", promised.check.is_some() && contract.check.is_none()),
                 ("fail", promised.fail > contract.fail),
                 ("consistency", promised.consistency > contract.consistency),
                 ("retention", promised.retention_ms > key.retention_ms),
@@ -121,6 +122,11 @@ impl Policies {
             compares_all: own.selection == self.defaults().selection,
             filters_responses: own.response_filter != ResponseFilter::default(),
         }
+    }
+
+    /// The URL at which the store would ask about the key.
+    pub(super) fn check(&self, key: &StoredKey) -> Option<String> {
+        self.contract(&key.endpoint).check.clone()
     }
 
     /// The tenant's endpoints in policies that hold keys, unless a request has matched them.

@@ -27,6 +27,7 @@ pub(super) enum Step {
     NoAuth,
     Second,
     Policy,
+    Check,
 }
 
 /// What a step that has passed has seen.
@@ -95,6 +96,7 @@ impl Step {
             Self::NoAuth => ("no-auth", "a caller without credentials does not get the stored response"),
             Self::Second => ("second", "a retry at the second address gets the first response"),
             Self::Policy => ("policy", "the key gets the policy that was written for its path"),
+            Self::Check => ("check", "the check says whether a key was executed, and answers only signed questions"),
         }
     }
 }

@@ -315,7 +315,7 @@ fn percent_encoded(url: &str) -> String {
     utf8_percent_encode(url, REFUSED).to_string()
 }
 
-fn without_query(url: &str) -> &str {
+pub(super) fn without_query(url: &str) -> &str {
     url.split_once(['?', '#']).map_or(url, |(path, _)| path)
 }
 

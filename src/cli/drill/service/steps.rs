@@ -6,13 +6,15 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use holdfast_client::tls::TlsConnector;
 
+use super::check::CheckedKey;
 use super::judge::{self, CANCELLED, SEPARATE_STORES};
 use super::protection::Expectations;
 use super::report::{AFTER_REPLAY, Diagnosis, NotPassed, Step, StepReport, StepResult};
 use super::request::{Request, Template};
-use super::store::Store;
+use super::store::{Judgement, Store};
 use crate::base::clock;
 use crate::cli::origin::{Origin, RESPONSE_TIMEOUT, Response};
+use crate::serving::checks::file::AllowedChecks;
 
 /// Concurrent requests: enough to reach several instances, and few enough for the rate limit of a staging system.
 const AT_ONCE: usize = 8;
@@ -36,6 +38,8 @@ pub(super) struct Trial<'a> {
     tls: TlsConnector,
     /// `None` unless the store has told which policy applies.
     expected: Option<Expectations>,
+    /// `None` also if that policy names no check.
+    checked: Option<CheckedKey>,
 }
 
 /// A request that was executed, and repeated.
@@ -47,7 +51,7 @@ struct Repeated {
 
 impl<'a> Trial<'a> {
     pub(super) fn new(template: &'a Template) -> Self {
-        Self { template, tls: TlsConnector::default(), expected: None }
+        Self { template, tls: TlsConnector::default(), expected: None, checked: None }
     }
 
     /// Runs all steps. `store` is the result of the step `policy` if there is no store to ask.
@@ -55,6 +59,7 @@ impl<'a> Trial<'a> {
         mut self,
         store: Result<&mut Store, NotPassed>,
         second: Option<&Origin>,
+        checks: Option<&AllowedChecks>,
     ) -> Vec<StepReport> {
         let store = match store {
             Ok(store) => store.watch_from_now().await.map(|()| store),
@@ -87,6 +92,7 @@ impl<'a> Trial<'a> {
             report(Step::NoAuth, async { self.no_auth(sent()?).await }).await,
             report(Step::Second, async { self.second(sent()?, second).await }).await,
             policy,
+            report(Step::Check, async { self.check(sent()?, checks).await }).await,
         ]
     }
 
@@ -98,8 +104,9 @@ impl<'a> Trial<'a> {
     }
 
     async fn policy(&mut self, store: Result<&mut Store, NotPassed>, sent: Option<&Repeated>) -> StepResult {
-        let (result, expected) = store?.judge(&sent.ok_or(NOT_REPLAYED)?.request, &self.template.path).await?;
-        self.expected = Some(expected);
+        let Judgement { result, expected, checked } =
+            store?.judge(&sent.ok_or(NOT_REPLAYED)?.request, &self.template.path).await?;
+        (self.expected, self.checked) = (Some(expected), checked);
         result
     }
 
@@ -257,6 +264,12 @@ impl<'a> Trial<'a> {
         let retry = self.retry(&earlier.request.with_origin(origin)).await?;
         judge::replay(&earlier.first, &retry, self.is_filtered())?;
         Ok(format!("{retry} at {origin}"))
+    }
+
+    async fn check(&self, earlier: &Repeated, checks: Option<&AllowedChecks>) -> StepResult {
+        self.expected.ok_or(NotPassed::Skipped("the key's policy is not known"))?;
+        let checked = self.checked.as_ref().ok_or(NotPassed::Skipped("the key's policy names no check"))?;
+        checked.try_check(checks, &earlier.request, &self.new_request()?).await
     }
 
     /// Sends a request until its key is no longer in progress. The time of the response includes that wait.

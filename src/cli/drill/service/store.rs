@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use holdfast_client::proto::v1;
 
+use super::check::CheckedKey;
 use super::protection::{Expectations, Policies, StoredKey};
 use super::report::{NotPassed, StepResult};
 use super::request::{Request, Template};
@@ -22,6 +23,15 @@ pub(super) struct Store {
     policies: Policies,
     /// Where the tenant's events were read up to.
     position: String,
+}
+
+/// What the record of a key shows.
+pub(super) struct Judgement {
+    /// Of the step `policy`.
+    pub(super) result: StepResult,
+    pub(super) expected: Expectations,
+    /// `None` if its policy names no check.
+    pub(super) checked: Option<CheckedKey>,
 }
 
 impl Store {
@@ -46,12 +56,8 @@ impl Store {
     }
 
     /// Judges the policy of a request that was executed since `watch_from_now`.
-    pub(super) async fn judge(
-        &mut self,
-        request: &Request,
-        path: &EndpointName,
-    ) -> Result<(StepResult, Expectations), NotPassed> {
-        let record = self.find(&request.key).await?;
+    pub(super) async fn judge(&mut self, request: &Request, path: &EndpointName) -> Result<Judgement, NotPassed> {
+        let (stored_key, record) = self.find(&request.key).await?;
         let endpoint = EndpointName::parse(&record.endpoint)
             .map_err(|_| NotPassed::Unproven("the key has no valid endpoint".to_owned()))?;
         self.policies.tried.push(endpoint.clone());
@@ -61,7 +67,13 @@ impl Store {
             retention_ms: record.retention_ms,
             has_path: record.fingerprint_version != 0,
         };
-        Ok((self.policies.judge(&key, path), self.policies.expectations(&key, path)))
+        let (tenant, endpoint) = (self.policies.tenant.clone(), key.endpoint.clone());
+        let checked = self.policies.check(&key).map(|url| CheckedKey { url, tenant, endpoint, stored_key, record });
+        Ok(Judgement {
+            result: self.policies.judge(&key, path),
+            expected: self.policies.expectations(&key, path),
+            checked,
+        })
     }
 
     /// The policies that hold keys, each with an endpoint that no request has matched.
@@ -70,12 +82,13 @@ impl Store {
     }
 
     /// The stored key may have a scope or a name around the one that was sent. Only its event tells that form.
-    async fn find(&mut self, sent: &str) -> Result<v1::Record, NotPassed> {
+    /// Returns it with the record.
+    async fn find(&mut self, sent: &str) -> Result<(String, v1::Record), NotPassed> {
         let (begun, mut key) = (clock::monotonic(), sent.to_owned());
         loop {
             let lookup = v1::LookupRequest { tenant: self.policies.tenant.to_string(), key: key.clone() };
             if let Some(record) = self.node.response(self.node.reservations().lookup(lookup).await)?.record {
-                return Ok(record);
+                return Ok((key, record));
             }
             if clock::monotonic().since(begun) > SEARCH_TIME {
                 return Err(NotPassed::Unproven(format!(
