@@ -106,7 +106,7 @@ soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
 	$(if $(ARGS),,$(MAKE) test-frameworks soak-released soak-console soak-governance soak-deploy)
 
-soak-deploy: ## Tests the chart in a real control plane (needs micromamba), the files of a release in a new system and `cargo install` (an hour), rehearses a release, and measures traces. ARGS are pytest's.
+soak-deploy: ## Tests the chart in a real control plane (needs micromamba), the files of a release in a new system and `cargo install` (an hour), rehearses a release and a shop with a check, and measures traces. ARGS are pytest's.
 	@scripts/setup build system image deb soak
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release $(WORKSPACE) --bin holdfast --example conformance
