@@ -8,6 +8,7 @@ mod queries;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -310,6 +311,11 @@ impl Cluster {
     /// The addresses of a node.
     pub fn addresses(&self, node: u64) -> anyhow::Result<NodeAddresses> {
         Ok(self.member(node)?.addresses)
+    }
+
+    /// The address at which nodes reach the test's own process.
+    pub fn own_address(&self) -> IpAddr {
+        self.network.own_address()
     }
 
     /// Starts a node without waiting until it serves, which may need other nodes.

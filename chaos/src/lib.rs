@@ -7,7 +7,8 @@
 //! * Checks: [`workload`] makes calls with a [`client`] for both APIs, [`history`] records them, [`checker`] checks
 //!   them. [`workload_run`] combines these parts.
 //! * `make chaos`: [`region_fault`] and [`region_nemesis`] inject faults into whole regions; [`payments`] has services,
-//!   their callers and their effects; [`run`] and [`report`] combine these parts.
+//!   their callers and their effects, and answers the store at a [`check_server`]; [`run`] and [`report`] combine these
+//!   parts.
 #![allow(missing_docs, reason = "most names explain themselves, the others have a comment")]
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -15,6 +16,7 @@
 )]
 
 pub mod call_error;
+pub mod check_server;
 pub mod checker;
 pub mod client;
 pub mod clock;

@@ -110,6 +110,14 @@ impl Network {
         }
     }
 
+    /// The address at which nodes reach the test's own process.
+    pub fn own_address(&self) -> IpAddr {
+        IpAddr::V4(match self {
+            Self::Namespaces(bridge) => address(bridge.slot, 0),
+            Self::Loopback => Ipv4Addr::LOCALHOST,
+        })
+    }
+
     /// The command that runs a node in its namespace. Its process becomes the node's.
     pub fn wrapper(&self, node: u64) -> Vec<String> {
         match self {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::payments::PaymentsWorkload;
-use crate::payments::effect_log::OrderKind;
 use crate::payments::timeline::Second;
 use crate::region_nemesis::RegionNemesis;
 use crate::run::RunPlan;
@@ -32,6 +31,8 @@ pub struct Coverage {
     pub in_doubt: u64,
     /// Conflicts between regions.
     pub conflicts: u64,
+    /// Answers of the check with a verdict.
+    pub verdicts: u64,
 }
 
 impl Coverage {
@@ -42,6 +43,7 @@ impl Coverage {
             ("completions in a tail", self.tails),
             ("keys in doubt", self.in_doubt),
             ("conflicts", self.conflicts),
+            ("verdicts of the check", self.verdicts),
         ];
         met.into_iter().filter(|(_, count)| *count == 0).map(|(what, _)| what).collect()
     }
@@ -82,7 +84,7 @@ pub struct Report {
     nodes: usize,
     pub orders: usize,
     effects: usize,
-    /// Executions of payments under a flagged or claimed grant.
+    /// Executions of payments and transfers under a flagged or claimed grant.
     #[serde(rename = "warned")]
     flagged: usize,
     /// Number of orders of each kind of caller.
@@ -122,7 +124,7 @@ impl Report {
             *callers.entry(logged.caller).or_default() += 1;
         }
         let since = |at_ns: u64| Duration::from_nanos(at_ns).saturating_sub(payments.timeline.since()).as_secs_f64();
-        let flagged = effect_log.values().filter(|logged| logged.class == OrderKind::Payment);
+        let flagged = effect_log.values().filter(|logged| logged.class.is_money());
         let mut lacks = coverage.missing();
         lacks.extend(nemesis.lacks_network_faults().then_some("network faults, which need root"));
         Self {
@@ -185,8 +187,8 @@ impl Report {
         writeln!(text, "faults      {}{never}", self.faults.len())?;
         writeln!(
             text,
-            "coverage    {} failovers, {} completions in a tail, {} responses in doubt, {} conflicts",
-            coverage.takeovers, coverage.tails, coverage.in_doubt, coverage.conflicts
+            "coverage    {} failovers, {} completions in a tail, {} responses in doubt, {} conflicts, {} verdicts",
+            coverage.takeovers, coverage.tails, coverage.in_doubt, coverage.conflicts, coverage.verdicts
         )?;
         writeln!(text, "latency     p50 {} ms, p99 {} ms, p99.9 {} ms", self.p50_ms, self.p99_ms, self.p999_ms)?;
         let gaps = self.longest_gap_s.iter().map(|(home, s)| format!("{home} {s} s")).collect::<Vec<_>>().join(", ");

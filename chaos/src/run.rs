@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::check_server::{CheckServer, ChecksFile};
 use crate::client::admin;
 use crate::cluster::{self, Cluster, ClusterConfig, SERVING_DEADLINE};
 use crate::history::OnLapse;
@@ -37,7 +38,8 @@ const API_CLIENTS: u64 = 4;
 const RESPONSES_DEADLINE: Duration = Duration::from_secs(240);
 /// Timeout of one query to a node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Policies for the endpoints of the payments workload. Payments have none, so they run with the defaults.
+/// Policies for the endpoints of the payments workload. Payments have none, so they run with the defaults. That of
+/// transfers is added when their check has its URL.
 const POLICIES: &str = "[policy.mails]\nendpoints = [\"POST /mails\"]\nseverity = \"medium\"\nretention = \"7d\"\n\n\
                         [policy.pushes]\nendpoints = [\"POST /pushes\"]\nseverity = \"low\"\nretention = \"7d\"\n";
 /// Limit of new keys a second for the tenant that abusers use.
@@ -92,10 +94,12 @@ pub async fn run(plan: &RunPlan, out: &Path) -> anyhow::Result<Report> {
     // The traffic between regions passes through this process, so it needs many open files.
     platform::raise_open_file_limit()?;
     let mut report = None;
-    let config = ClusterConfig::default().with_regions(REGIONS, plan.nodes);
+    let checks = ChecksFile::new()?;
+    let config =
+        ClusterConfig::default().with_regions(REGIONS, plan.nodes).flag("--checks-file", checks.path().display());
     let config = if netns::available()? { config.with_round_trip(plan.round_trip) } else { config };
     let ended = cluster::with_cluster(config, async |cluster| {
-        let mut ran = run_workloads(plan, cluster).await;
+        let mut ran = run_workloads(plan, cluster, &checks).await;
         if let (Ok(report), Err(panic)) = (&mut ran, cluster.no_panic()) {
             report.broken.push(summary_of(&panic));
         }
@@ -121,11 +125,15 @@ fn summary_of(error: &anyhow::Error) -> String {
     text.lines().take(1).chain(panic).collect::<Vec<_>>().join(" ")
 }
 
-async fn run_workloads(plan: &RunPlan, cluster: &mut Cluster) -> anyhow::Result<Report> {
+async fn run_workloads(plan: &RunPlan, cluster: &mut Cluster, checks: &ChecksFile) -> anyhow::Result<Report> {
     let mut nemesis = RegionNemesis::new(plan.seed, plan.nodes, &plan.faults)?;
+    let check = CheckServer::bind(cluster.own_address(), checks, TENANT).await?;
+    set_policies(cluster, check.url()).await?;
     let payments = start_payments(plan, cluster).await?;
     let mut api_clients = RunningWorkload::start_clients(cluster, OnLapse::Regrant, plan.seed, API_CLIENTS);
     let (ended, mut beside) = (Arc::new(watch::channel(BTreeSet::new()).0), JoinSet::new());
+    let asked = Arc::clone(&payments);
+    beside.spawn(check.serve(move |question| Arc::clone(&asked).answer(question)));
     beside.spawn(Arc::clone(&payments).start_callers(plan.rate));
     beside.spawn(watch_failovers(cluster.target(), plan.seed, Arc::clone(&ended)));
 
@@ -178,13 +186,13 @@ async fn run_workloads(plan: &RunPlan, cluster: &mut Cluster) -> anyhow::Result<
             .count() as u64,
         in_doubt: payments.timeline.seconds().iter().map(|second| u64::from(second.in_doubt)).sum(),
         conflicts: ledger.map_or(0, |ledger| between_epochs(&effect_log, &ledger)),
+        verdicts: effect_log.values().map(|logged| logged.verdicts).sum(),
     };
     Ok(Report::new(plan, &payments, RunResults { nemesis, fault_seconds, api_calls, unchecked, coverage, broken }))
 }
 
 /// Starts the payments once the regions agree on the acting region of each home, and every node has the policies.
 async fn start_payments(plan: &RunPlan, cluster: &Cluster) -> anyhow::Result<Arc<PaymentsWorkload>> {
-    set_policies(cluster).await?;
     cluster.until_replicated().await?;
     let mut places = Vec::new();
     for region in cluster.regions() {
@@ -202,12 +210,15 @@ async fn start_payments(plan: &RunPlan, cluster: &Cluster) -> anyhow::Result<Arc
     PaymentsWorkload::start(&places, plan.seed, plan.duration, plan.planted_bugs.clone())
 }
 
-async fn set_policies(cluster: &Cluster) -> anyhow::Result<()> {
+async fn set_policies(cluster: &Cluster, check: &str) -> anyhow::Result<()> {
     let signature = Some(api::Signature { actor: "chaos".to_owned(), reason: "start of the workload".to_owned() });
     let limits = Some(api::TenantLimits { keys_per_second: Some(ABUSE_LIMIT), ..api::TenantLimits::default() });
     let (tenant, home) = (OTHER_TENANT.to_owned(), String::new());
     let other_tenant = api::CreateTenantRequest { signature: signature.clone(), tenant, home, limits };
-    let sources = vec![api::PolicySource { name: "payments.toml".to_owned(), text: POLICIES.to_owned() }];
+    let text = format!(
+        "{POLICIES}\n[policy.transfers]\nendpoints = [\"POST /transfers\"]\nseverity = \"high\"\ncheck = \"{check}\"\n"
+    );
+    let sources = vec![api::PolicySource { name: "payments.toml".to_owned(), text }];
     let request = api::ApplyPoliciesRequest { signature, expected_revision: 0, sources, prune: true, shorten: true };
     let address = cluster.addresses(*cluster.nodes().first().context("no node")?)?.api;
     harness::until("the policies are applied", SERVING_DEADLINE, async || {
@@ -235,6 +246,7 @@ async fn finish(
     cluster.until_serving(SERVING_DEADLINE).await?;
     api_clients.stop().await?;
     cluster.until_replicated().await?;
+    payments.find_held_transfers().await?;
     payments.check_final_responses().await;
     let conflicts = cluster.conflicts(*cluster.nodes().first().context("no node")?).await?;
     let mut ledger = ConflictLedger::new();

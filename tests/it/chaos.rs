@@ -49,9 +49,23 @@ async fn faults_in_three_regions_break_no_promise() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planted_bugs_are_found() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
-    let report = short(81, Duration::from_secs(1), PlantedBug::value_variants(), place.root()).await?;
+    let bugs =
+        Vec::from_iter(PlantedBug::value_variants().iter().copied().filter(|bug| *bug != PlantedBug::LyingCheck));
+    let report = short(81, Duration::from_secs(1), &bugs, place.root()).await?;
     for rule in ["ExecutedTwice", "DuplicateHidden", "AnswerDiffers", "AnswerLost", "Leaked"] {
         ensure!(report.broken.iter().any(|broken| broken.starts_with(rule)), "no {rule} in {:#?}", report.broken);
     }
+    Ok(())
+}
+
+/// It has a run of its own, because other planted bugs break the same rules.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_that_lies_is_found() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let report = short(82, Duration::from_secs(1), &[PlantedBug::LyingCheck], place.root()).await?;
+    for rule in ["ExecutedTwice", "AnsweredUnexecuted"] {
+        ensure!(report.broken.iter().any(|broken| broken.starts_with(rule)), "no {rule} in {:#?}", report.broken);
+    }
+    ensure!(report.broken.iter().all(|broken| broken.contains("class: Transfer")), "{:#?}", report.broken);
     Ok(())
 }

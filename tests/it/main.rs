@@ -37,6 +37,7 @@ mod backup;
 mod backup_faults;
 mod certificates;
 mod chaos;
+mod checks_soak;
 mod cluster_faults;
 mod cluster_life;
 mod cluster_probes;

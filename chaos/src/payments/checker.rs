@@ -20,11 +20,11 @@ const TOLERANCE_MS: u64 = 10_000;
 /// The promises, each named by its violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// A payment was executed more than once.
+    /// A payment or a transfer was executed more than once.
     ExecutedTwice,
     /// A second grant was not flagged, though the first may have executed.
     DuplicateHidden,
-    /// A payment was granted again without a claim.
+    /// A payment was granted again without a claim, or a transfer without the verdict of its check.
     GrantedAgain,
     /// An order was executed or granted twice without the flag, and no conflict names either.
     DuplicateUnnamed,
@@ -40,6 +40,8 @@ pub enum Rule {
     AnswerLost,
     /// A caller never got a response.
     NeverAnswered,
+    /// A key with a check is still held at the end.
+    StaysHeld,
     /// A second execution was completed, and no conflict names it.
     ConflictMissing,
     /// Two conflicts require compensation of the same execution.
@@ -52,7 +54,7 @@ pub enum Rule {
 
 impl Rule {
     /// All promises, in the order of the report.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::ExecutedTwice,
         Self::DuplicateHidden,
         Self::GrantedAgain,
@@ -63,6 +65,7 @@ impl Rule {
         Self::AnswerDiffers,
         Self::AnswerLost,
         Self::NeverAnswered,
+        Self::StaysHeld,
         Self::ConflictMissing,
         Self::ConflictTwice,
         Self::Leaked,
@@ -75,6 +78,7 @@ impl Rule {
             Self::DuplicateUnnamed
             | Self::AnswerDiffers
             | Self::NeverAnswered
+            | Self::StaysHeld
             | Self::ConflictMissing
             | Self::ConflictTwice => true,
             Self::ExecutedTwice
@@ -164,9 +168,7 @@ fn violation(
         false => token == other,
     };
     match rule {
-        Rule::ExecutedTwice => {
-            broken(logged.class == OrderKind::Payment && logged.effects.len() > 1, "paid more than once")
-        }
+        Rule::ExecutedTwice => broken(logged.class.is_money() && logged.effects.len() > 1, "paid more than once"),
         Rule::DuplicateHidden => {
             let mut granted = logged.granted.clone();
             granted.sort_by_key(|grant| grant.token);
@@ -177,6 +179,13 @@ fn violation(
             match logged.class {
                 OrderKind::Payment => {
                     broken(unflagged || !apart.is_empty(), "granted again without the flag, or without a home lease")
+                }
+                OrderKind::Transfer => {
+                    let may_run_before = |later: &Effect| {
+                        of_epochs.iter().any(|grant| grant.token < later.token && !logged.ended.contains(&grant.token))
+                    };
+                    let is_hidden = of_epochs.iter().any(|grant| !grant.flagged && may_run_before(grant));
+                    broken(is_hidden || !apart.is_empty(), "no flag after a silent attempt, or no home lease")
                 }
                 OrderKind::Mail => broken(unflagged, "granted again without the flag"),
                 OrderKind::Push => None,
@@ -204,7 +213,7 @@ fn violation(
             };
             let is_declared_lost = |at: &Duration| declared_lost.iter().any(|while_it_was| while_it_was.contains(at));
             let (token, _) = logged.regranted.iter().find(|(token, at)| is_known(*token) || !is_declared_lost(at))?;
-            Some(format!("{token} was granted without a claim"))
+            Some(format!("{token} was granted without a claim or a verdict"))
         }
         Rule::AnsweredUnexecuted => broken(!logged.responses.is_empty() && logged.effects.is_empty(), "no effect"),
         Rule::AnswerDiffers => {
@@ -212,11 +221,12 @@ fn violation(
             let all: BTreeSet<&Bytes> = logged.responses.iter().chain(last.iter().copied()).collect();
             // Two regions may each have returned a response before they merged their records. All but one of them then
             // have a conflict. A payment has one response.
-            let most = if logged.class == OrderKind::Payment { 1 } else { 1 + named.len() };
+            let most = if logged.class.is_money() { 1 } else { 1 + named.len() };
             broken(last.len() > 1 || all.len() > most, "the responses differ")
         }
         Rule::AnswerLost => logged.refused.clone().filter(|_| !logged.responses.is_empty() && !logged.is_shared),
         Rule::NeverAnswered => broken(logged.responses.is_empty(), "no caller got a response"),
+        Rule::StaysHeld => broken(logged.is_held, "its key is held"),
         Rule::ConflictMissing => {
             let answer = logged.final_responses.first()?;
             let stands = |done| is_same((answer.winner, std::slice::from_ref(&answer.body)), done);
@@ -312,6 +322,7 @@ mod tests {
                 payment.responses.clear();
                 payment.final_responses.clear();
             }
+            Rule::StaysHeld => payment.is_held = true,
             Rule::ConflictMissing => payment.completed.push((token(2), other())),
             Rule::ConflictTwice => return (payment, vec![named(2), named(2)]),
             Rule::Leaked => payment.leaked = Some("to another tenant".to_owned()),
@@ -333,7 +344,7 @@ mod tests {
 
     #[test]
     fn each_rule_finds_its_planted_bug_and_accepts_correct_orders() {
-        for class in [OrderKind::Payment, OrderKind::Mail, OrderKind::Push] {
+        for class in [OrderKind::Payment, OrderKind::Transfer, OrderKind::Mail, OrderKind::Push] {
             let effect_log =
                 EffectLog::from([(5, hidden(0)), (6, hidden(DEFAULT_UNSHIPPED_AGE_MS)), (7, right(class))]);
             assert!(check_effects(&effect_log, Some(&ConflictLedger::new()), &[]).is_empty());
@@ -363,6 +374,17 @@ mod tests {
             between_epochs(&effect_log, &ConflictLedger::from([("k".to_owned(), vec![named(2), elsewhere])])),
             1
         );
+    }
+
+    #[test]
+    fn a_transfer_is_granted_without_the_flag_only_if_all_earlier_attempts_have_ended() {
+        let mut logged = right(OrderKind::Transfer);
+        logged.granted.push(Effect { token: token(2), flagged: true, at_ms: 0 });
+        logged.granted.push(Effect { token: token(3), flagged: false, at_ms: 0 });
+        for (ended, is_hidden) in [(vec![1], true), (vec![2], true), (vec![1, 2], false)] {
+            logged.ended = ended.into_iter().map(token).collect();
+            assert_eq!(violation(Rule::DuplicateHidden, &logged, &[], None, &[]).is_some(), is_hidden, "{logged:?}");
+        }
     }
 
     /// Two regions granted it independently, with the same token.

@@ -18,6 +18,8 @@ pub enum OrderKind {
     /// No policy and no option: must never be executed twice. With a flagged grant, its service first checks what was
     /// executed.
     Payment,
+    /// A payment whose policy names a check. Nobody claims its key, and its service reports failures with `End`.
+    Transfer,
     /// Severity medium: may be executed twice if the grant is flagged, which its service ignores. A region that is cut
     /// off for long grants such keys as `local`. Duplicates of two regions are found later.
     Mail,
@@ -30,9 +32,15 @@ impl OrderKind {
     pub fn endpoint(self) -> &'static str {
         match self {
             Self::Payment => "POST /payments",
+            Self::Transfer => "POST /transfers",
             Self::Mail => "POST /mails",
             Self::Push => "POST /pushes",
         }
+    }
+
+    /// Whether it must never be executed twice.
+    pub fn is_money(self) -> bool {
+        matches!(self, Self::Payment | Self::Transfer)
     }
 
     /// Whether the target refuses an older fencing token. Tokens of `local` grants are numbered by each region, so they
@@ -98,7 +106,15 @@ pub struct OrderLog {
     /// Grants that services received, whether or not they executed. None is released, so the store has to assume that
     /// each may have executed.
     pub granted: Vec<Effect>,
-    /// Flagged grants that were made without a claim, though an earlier one may have executed; each with the time of
+    /// Grants whose service has begun to report that it has failed and ended.
+    pub ended: Vec<FencingToken>,
+    /// The highest grant of which the check has said that it was not executed. The target refuses it and all lower ones.
+    pub cleared: Option<FencingToken>,
+    /// How often the check has answered with a verdict.
+    pub verdicts: u64,
+    /// A region still lists the key as held at the end.
+    pub is_held: bool,
+    /// Grants that were made without a claim or a verdict, though an earlier one may have executed; each with the time of
     /// its request.
     pub regranted: Vec<(FencingToken, Duration)>,
     pub effects: Vec<Effect>,
@@ -130,6 +146,10 @@ impl OrderLog {
             key: key.to_owned(),
             newest: FencingToken::default(),
             granted: Vec::new(),
+            ended: Vec::new(),
+            cleared: None,
+            verdicts: 0,
+            is_held: false,
             regranted: Vec::new(),
             effects: Vec::new(),
             completed: Vec::new(),
@@ -149,18 +169,36 @@ impl OrderLog {
         if let Some(done) = self.effects.first().filter(|_| looks) {
             return Arrival::Done(done.token);
         }
-        let is_newest = attempt.token >= self.newest || !self.class.is_fenced(attempt.token);
+        let is_newest = self.accepts(attempt.token);
         self.newest = self.newest.max(attempt.token);
         if is_newest { Arrival::First } else { Arrival::Late }
     }
 
     /// Executes an effect, unless a newer attempt has arrived since. Returns whether it did.
     pub fn execute(&mut self, effect: Effect) -> bool {
-        let is_newest = effect.token >= self.newest || !self.class.is_fenced(effect.token);
+        let is_newest = self.accepts(effect.token);
         if is_newest {
             self.effects.push(effect);
         }
         is_newest
+    }
+
+    /// The check looks for the effect, and returns its grant. Without one, no grant up to `asked` can execute from now on.
+    pub fn find_or_clear(&mut self, asked: FencingToken) -> Option<FencingToken> {
+        let done = self.effects.first().map(|effect| effect.token);
+        if done.is_none() {
+            self.cleared = self.cleared.max(Some(asked));
+        }
+        done
+    }
+
+    /// Whether a grant before `later` may have executed, for all that the check has said.
+    pub fn has_uncleared_grant_before(&self, later: FencingToken) -> bool {
+        self.granted.iter().any(|grant| grant.token < later && Some(grant.token) > self.cleared)
+    }
+
+    fn accepts(&self, token: FencingToken) -> bool {
+        (token >= self.newest && Some(token) > self.cleared) || !self.class.is_fenced(token)
     }
 
     /// The key is in doubt in a later epoch of its home: records the last earlier grant as hidden.
@@ -175,7 +213,7 @@ impl OrderLog {
     /// Whether regions granted the order as `local`: always for a push, and for a mail if its home had no lease holder.
     pub fn has_local_grants(&self) -> bool {
         match self.class {
-            OrderKind::Payment => false,
+            OrderKind::Payment | OrderKind::Transfer => false,
             OrderKind::Mail => self.granted.iter().any(|grant| is_local_grant(grant.token)),
             OrderKind::Push => true,
         }
@@ -221,5 +259,19 @@ mod tests {
         let mut push = OrderLog::new(OrderKind::Push, "web page", "k");
         assert_eq!([2, 1].map(|one| push.arrive(effect(one), false)), [Arrival::First; 2], "of two regions");
         assert!(push.execute(effect(1)));
+    }
+
+    #[test]
+    fn a_paused_attempt_has_no_effect_after_the_check_has_denied_it() {
+        let token = |sequence| FencingToken { epoch: 1, sequence };
+        let effect = |sequence| Effect { token: token(sequence), flagged: false, at_ms: 0 };
+        let mut logged = OrderLog::new(OrderKind::Transfer, "web page", "k");
+        logged.granted.push(effect(1));
+        assert_eq!(logged.arrive(effect(1), false), Arrival::First);
+        assert!(logged.has_uncleared_grant_before(token(2)));
+        assert_eq!(logged.find_or_clear(token(1)), None);
+        assert!(!logged.has_uncleared_grant_before(token(2)));
+        assert!(!logged.execute(effect(1)) && logged.execute(effect(2)));
+        assert_eq!(logged.find_or_clear(token(2)), Some(token(2)));
     }
 }

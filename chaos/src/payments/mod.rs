@@ -6,9 +6,11 @@
 
 pub mod checker;
 pub mod effect_log;
+mod final_responses;
 pub mod retry_profiles;
 mod tail;
 pub mod timeline;
+mod transfers;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,17 +19,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_client::client::{
-    Certainty, Claim, ClaimOutcome, Client, Envelope, Error, Grant, Outcome, Recorded, Reserve, ReserveResponse,
+    Certainty, Claim, ClaimOutcome, Client, Envelope, Error, FencingToken, Grant, Outcome, Recorded, Reserve,
+    ReserveResponse,
 };
 use holdfast_client::keys::{IdempotencyKey, KeyKind, TaggedKey};
+use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use rand::RngExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
 
-use self::effect_log::{Arrival, Effect, EffectLog, FinalResponse, Order, OrderKind, OrderLog};
+use self::effect_log::{Arrival, Effect, EffectLog, Order, OrderKind, OrderLog};
 use self::retry_profiles::{KeyStyle, RETRY_PROFILES, RetryProfile};
 use self::timeline::{OutcomeKind, Timeline};
+use self::transfers::Stage;
+use crate::client::channel;
 use crate::rng::SeededRng;
 use crate::{clock, harness, payload};
 
@@ -35,8 +42,8 @@ use crate::{clock, harness, payload};
 pub const TENANT: &str = "payments";
 pub const OTHER_TENANT: &str = "other";
 /// The kinds of orders. Each kind is used for one round of all callers, then the next.
-const CLASSES: [OrderKind; 5] =
-    [OrderKind::Mail, OrderKind::Payment, OrderKind::Mail, OrderKind::Payment, OrderKind::Push];
+const CLASSES: [OrderKind; 6] =
+    [OrderKind::Mail, OrderKind::Payment, OrderKind::Transfer, OrderKind::Mail, OrderKind::Payment, OrderKind::Push];
 /// Offsets of wrong clocks, counted from one day behind. They end below one day ahead, the furthest that a key's time
 /// may be.
 const CLOCK_OFFSET_MS: std::ops::Range<u64> = 0..DAY_MS * 2 - DAY_MS / 10;
@@ -46,6 +53,8 @@ const KEY_BURST_ONE_IN: u32 = 20;
 const KEY_BURST: u32 = 100;
 /// The lease of each grant.
 const LEASE: Duration = Duration::from_secs(3);
+/// The shortest pause of a transfer's caller. Most transfers wait out a lease, so quicker retries would be most of the load.
+const TRANSFER_PAUSE: Duration = Duration::from_secs(2);
 /// How long after its response the caller of a payment requests it again.
 const SECOND_REQUEST_MS: std::ops::Range<u64> = 1_000..15_000;
 /// Duration of an effect in milliseconds. One effect in `SLOW_ONE_IN` takes `SLOW_MS`.
@@ -56,11 +65,6 @@ const SLOW_ONE_IN: u32 = 40;
 const DIES_ONE_IN: u32 = 60;
 /// Timeout of a call to the store with all its resends.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// Deadline for all regions to return the same responses after all faults were repaired.
-const AGREEMENT_DEADLINE: Duration = Duration::from_secs(120);
-/// Concurrent requests in that check, and the approximate maximum of orders.
-const MAX_CONCURRENT_CHECKS: usize = 32;
-const MAX_CHECKED_ORDERS: usize = 50_000;
 
 /// A bug to plant, which the checks have to find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -80,6 +84,8 @@ pub enum PlantedBug {
     /// The store returns responses to other requests and other tenants
     #[value(alias = "leaks")]
     LeakedResponse,
+    /// The check of transfers says the opposite of the truth
+    LyingCheck,
 }
 
 /// A planted bug occurs in one case of this many.
@@ -88,6 +94,8 @@ const PLANTED_ONE_IN: u32 = 10;
 /// The running workload.
 pub struct PaymentsWorkload {
     regions: Vec<(&'static str, Client)>,
+    /// All nodes, for `End`, which the client only offers to its middleware.
+    nodes: Vec<ReservationsClient<Channel>>,
     effect_log: Mutex<EffectLog>,
     /// Running effects. Each one finishes, even if the service that started it has died.
     effects: Mutex<JoinSet<()>>,
@@ -124,6 +132,11 @@ fn now_ms() -> u64 {
     clock::now_ns() / 1_000_000
 }
 
+/// The body of the response to an order that the grant `token` has executed.
+fn receipt(order: Order, token: FencingToken) -> String {
+    format!("order {order} is done, receipt {token}")
+}
+
 fn reserve_call(tenant: &str, order: Order, class: OrderKind, key: &str) -> Reserve {
     let digest = order.to_be_bytes().to_vec();
     Reserve::new(tenant, key).digest(digest).endpoint(class.endpoint()).lease(LEASE)
@@ -150,8 +163,10 @@ impl PaymentsWorkload {
             clients.push((*name, client));
         }
         let homes = clients.len();
+        let nodes = regions.iter().flat_map(|(_, nodes)| nodes).map(|node| channel(*node).map(ReservationsClient::new));
         Ok(Arc::new(Self {
             regions: clients,
+            nodes: nodes.collect::<anyhow::Result<_>>()?,
             effect_log: Mutex::default(),
             effects: Mutex::default(),
             callers: Mutex::default(),
@@ -226,7 +241,7 @@ impl PaymentsWorkload {
                     if profile.abuses && class != OrderKind::Push {
                         self.abuse(order, class, at, key.as_str()).await;
                     }
-                    if class == OrderKind::Payment {
+                    if class.is_money() {
                         self.request_from_next_region(order, class, (at + 1) % self.regions.len(), key.as_str()).await;
                     }
                     return;
@@ -247,6 +262,7 @@ impl PaymentsWorkload {
                 None => (certainty, at) = (Certainty::Indefinite, (at + 1) % self.regions.len()),
             }
             let pause = Duration::from_millis(self.random(|random| random.random_range(profile.pause_ms.clone())));
+            let pause = if class == OrderKind::Transfer { pause.max(TRANSFER_PAUSE) } else { pause };
             sleep(pause.min(self.longest_pause)).await;
         }
     }
@@ -329,13 +345,21 @@ impl PaymentsWorkload {
         match response {
             Ok(ReserveResponse { outcome: Outcome::Granted(grant), .. }) => {
                 let flagged = grant.possible_duplicate();
-                if class == OrderKind::Payment && flagged && !grant.repeated() {
-                    self.update_order(order, |logged| logged.regranted.push((grant.fencing(), begun)));
-                }
+                self.update_order(order, |logged| {
+                    let is_again = match class {
+                        OrderKind::Payment => flagged && !grant.repeated(),
+                        OrderKind::Transfer => logged.has_uncleared_grant_before(grant.fencing()),
+                        OrderKind::Mail | OrderKind::Push => false,
+                    };
+                    logged.regranted.extend(is_again.then_some((grant.fencing(), begun)));
+                });
                 self.execute(order, class, &grant, flagged).await
             }
             Ok(ReserveResponse { outcome: Outcome::Replay(replay), .. }) => {
                 ServiceResponse::Done(self.replayed(replay.envelope.body))
+            }
+            Ok(ReserveResponse { outcome: Outcome::OutcomeUnknown { .. }, .. }) if class == OrderKind::Transfer => {
+                ServiceResponse::Pending(Certainty::Indefinite)
             }
             Ok(ReserveResponse { outcome: Outcome::OutcomeUnknown { .. }, .. }) => {
                 match client.claim(Claim::new(TENANT, key, "recovery").lease(LEASE)).await {
@@ -377,22 +401,22 @@ impl PaymentsWorkload {
         let unknown = ServiceResponse::Pending(Certainty::Indefinite);
         let attempt = Effect { token: grant.fencing(), flagged, at_ms: now_ms() };
         self.update_order(order, |logged| logged.granted.push(attempt));
-        if grant.start().is_err() || self.one_in(DIES_ONE_IN) {
+        if grant.start().is_err() || self.fails(order, class, grant, Stage::BeforeEffect).await {
             return unknown;
         }
-        let looks = flagged && class == OrderKind::Payment;
+        let looks = flagged && class.is_money();
         let token = match self.update_order(order, |logged| logged.arrive(attempt, looks)) {
             // An earlier attempt has executed it, and did not complete.
             Some(Arrival::Done(token)) => token,
             Some(Arrival::First) => {
-                if !self.effect(order, attempt).await || self.one_in(DIES_ONE_IN) {
+                if !self.effect(order, attempt).await || self.fails(order, class, grant, Stage::AfterEffect).await {
                     return unknown;
                 }
                 attempt.token
             }
             Some(Arrival::Late) | None => return unknown,
         };
-        let mut body = format!("order {order} is done, receipt {token}");
+        let mut body = receipt(order, token);
         if class == OrderKind::Push {
             // Two regions may use the same token, and the response has to be unique.
             body += &format!(" at {} ns", clock::now_ns());
@@ -436,7 +460,8 @@ impl PaymentsWorkload {
             ("another request", reserve_call(TENANT, another, class, key)),
             ("another tenant", reserve_call(other_tenant, order, class, key)),
         ];
-        for (who, attempt) in attempts {
+        // A check knows only the key, so it could not tell a transfer from another request that a region has granted too.
+        for (who, attempt) in attempts.into_iter().skip(usize::from(class == OrderKind::Transfer)) {
             // For another tenant the key is new, and may be granted. That grant lapses.
             let (begun, is_another) = (clock::now(), who == "another request");
             let response = client.reserve_with_details(attempt).await;
@@ -489,86 +514,6 @@ impl PaymentsWorkload {
         }
         let mut effects = std::mem::take(&mut *locked(&self.effects));
         while effects.join_next().await.is_some() {}
-    }
-
-    /// Requests every response from every region again, and records the results.
-    pub async fn check_final_responses(self: &Arc<Self>) {
-        let orders: Vec<(Order, OrderKind, String)> = {
-            let effect_log = locked(&self.effect_log);
-            let answered = effect_log.iter().filter(|(_, logged)| !logged.responses.is_empty());
-            let every = (effect_log.len() / MAX_CHECKED_ORDERS).max(1);
-            let is_odd = |logged: &OrderLog| {
-                logged.effects.len() > 1 || logged.completed.len() > 1 || logged.responses.len() > 1
-            };
-            let picked = answered.enumerate().filter(|(at, (_, logged))| at % every == 0 || is_odd(logged));
-            picked.map(|(_, (order, logged))| (*order, logged.class, logged.key.clone())).collect()
-        };
-        let end = clock::now() + AGREEMENT_DEADLINE;
-        let mut tasks = JoinSet::new();
-        for (order, class, key) in orders {
-            if tasks.len() >= MAX_CONCURRENT_CHECKS {
-                tasks.join_next().await;
-            }
-            let workload = Arc::clone(self);
-            tasks.spawn(async move { workload.request_from_all_regions(order, class, &key, end).await });
-        }
-        while tasks.join_next().await.is_some() {}
-    }
-
-    /// Requests a response from each region. Regions that granted the order as `local` agree only after some time.
-    async fn request_from_all_regions(&self, order: Order, class: OrderKind, key: &str, end: Duration) {
-        loop {
-            let mut last = Vec::new();
-            for region in 0..self.regions.len() {
-                last.extend(self.final_response(region, order, class, key, end).await);
-            }
-            let first = last.first().map(|first| first.body.clone());
-            let agree = last.iter().all(|one| Some(&one.body) == first.as_ref());
-            if agree || !self.has_local_grants(order) || clock::now() > end {
-                self.update_order(order, |logged| logged.final_responses = last);
-                return;
-            }
-            sleep(DEADLINE / 10).await;
-        }
-    }
-
-    async fn final_response(
-        &self,
-        at: usize,
-        order: Order,
-        class: OrderKind,
-        key: &str,
-        end: Duration,
-    ) -> Option<FinalResponse> {
-        let (region, client) = self.regions.get(at)?;
-        let found = loop {
-            match client.reserve(reserve_call(TENANT, order, class, key)).await {
-                Ok(Outcome::Replay(replay)) => {
-                    let body = self.replayed(replay.envelope.body);
-                    return Some(FinalResponse { region, body, winner: replay.fencing });
-                }
-                // This region has not received the order yet.
-                Ok(Outcome::Granted(grant)) if self.has_local_grants(order) && clock::now() <= end => {
-                    let _lapses = grant.release().await;
-                    sleep(DEADLINE / 10).await;
-                }
-                // No further replication corrects these outcomes.
-                Ok(found @ (Outcome::Granted(_) | Outcome::Mismatch | Outcome::Expired)) => break format!("{found:?}"),
-                Ok(found) if clock::now() > end => break format!("{found:?}"),
-                Err(error) if clock::now() > end => break error.to_string(),
-                Ok(_) | Err(_) => sleep(DEADLINE / 10).await,
-            }
-        };
-        // All faults are repaired, and grants to other requests have lapsed, so no shared key excuses this.
-        self.update_order(order, |logged| {
-            (logged.refused, logged.is_shared) = (Some(format!("{region} returned {found}")), false)
-        });
-        None
-    }
-
-    /// Whether regions granted an order as `local`, and so agree on it only after some time.
-    fn has_local_grants(&self, order: Order) -> bool {
-        locked(&self.effect_log).get(&order).is_some_and(OrderLog::has_local_grants)
     }
 
     /// The log of effects. Complete once the payments workload is closed.

@@ -14,11 +14,11 @@ use super::{DEADLINE, PaymentsWorkload, ServiceResponse, TENANT, locked, spawn};
 /// Their numbers, above those of all other orders.
 const ORDERS: std::ops::RangeFrom<Order> = 1 << 40..;
 /// Some services die, so one order of each kind would not be enough.
-const ORDERS_AT_ONCE: usize = 12;
+const ORDERS_AT_ONCE: usize = 18;
 
 impl PaymentsWorkload {
-    /// Executes payments and mails at the nodes of one region. Their keys are tagged, and so need no other region.
-    /// Returns whether one of each kind was completed.
+    /// Executes payments, mails and transfers at the nodes of one region. Their keys are tagged, and so need no other region.
+    /// Returns whether a payment and a mail were completed.
     ///
     /// # Errors
     /// If an address or the name of the region is invalid.
@@ -29,8 +29,8 @@ impl PaymentsWorkload {
         let client = Client::builder().nodes(nodes).deadline(DEADLINE).connect_lazy()?;
         let mut requests = JoinSet::new();
         let earlier = locked(&self.effect_log).range(ORDERS).count();
-        for order in ORDERS.skip(earlier).take(ORDERS_AT_ONCE) {
-            let class = if order % 2 == 0 { OrderKind::Payment } else { OrderKind::Mail };
+        let classes = [OrderKind::Payment, OrderKind::Mail, OrderKind::Transfer].into_iter().cycle();
+        for (order, class) in ORDERS.skip(earlier).take(ORDERS_AT_ONCE).zip(classes) {
             let (key, client, workload) = (usual.mint_key(TENANT, home)?, client.clone(), Arc::clone(self));
             locked(&self.effect_log).insert(order, OrderLog::new(class, "caller of a lost region", key.as_str()));
             requests.spawn(async move { workload.serve_with(&client, order, class, key.as_str()).await });
