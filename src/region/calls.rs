@@ -457,6 +457,8 @@ pub(crate) struct KeyDetails {
     pub is_acknowledged: bool,
     /// The advice on the last request that this node has refused as another caller's.
     pub other_caller: Option<String>,
+    /// The URL of the endpoint's check, while the key is in progress or held.
+    pub check: Option<String>,
 }
 
 impl KeyDetails {
@@ -480,6 +482,7 @@ impl KeyDetails {
             cause: record.cause().map(str::to_owned),
             revision: record.revision_beside(envelope.as_ref().map(|envelope| envelope.status)),
             other_caller: None,
+            check: None,
             delivery: None,
             is_acknowledged: record.delivery.as_ref().is_some_and(|delivery| delivery.is_acknowledged),
             request: record.story.map(|story| story.request).unwrap_or_default(),

@@ -199,6 +199,7 @@ fn record(found: KeyDetails) -> v1::Record {
         delivery: found.delivery.map(delivery).map(Box::new),
         acknowledged: found.is_acknowledged,
         other_caller: found.other_caller.unwrap_or_default(),
+        check: found.check.unwrap_or_default(),
         dated: found.is_dated,
         state: key_state(found.state),
         endpoint: found.endpoint.as_str().to_owned(),

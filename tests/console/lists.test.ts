@@ -119,8 +119,9 @@ test("Tenants and Endpoints list each once", async () => {
 
 test("To do counts the held keys, and their list has each once, also if keys are resolved between two pages", async () => {
   await passes(async () => assert.match((await visitor.page("todo")).text, /Unknown outcomes 250 /));
-  assert.deepEqual((await visitor.page("todo")).links("Show the keys"), [`${node.url}/console/${HELD_LIST}`]);
-  const pages = await visitor.walk(HELD_LIST, "Next");
+  const list = HELD_LIST.replace("outcome_unknown", "unresolved");
+  assert.deepEqual((await visitor.page("todo")).links("Show the keys"), [`${node.url}/console/${list}`]);
+  const pages = await visitor.walk(list, "Next");
   const shown = column(pages, "Key");
   assert.deepEqual([lengths(shown), shown.flat().sort()], [[100, 100, 50], UNKNOWN]);
 

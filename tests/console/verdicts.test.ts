@@ -186,6 +186,45 @@ test("stored failures are resolved with the held keys, so that their retries run
   );
 });
 
+test("stored failures are a finding, and are counted and listed with the held keys", async () => {
+  const own = await startNode("--severity", "critical");
+  const guest = new Visitor(own.url);
+  await inBatches(names("failed", 130), (key) => fail(own, { tenant: TENANT, endpoint: CHARGES, key }));
+  (await guest.page("")).expect(200, /Nothing (is )?urgent.*130 requests with an unknown outcome/);
+  await leaveUnknown(own, names("held", 100));
+  await passes(async () => (await guest.page("")).expect(200, /needs? you now.*100 held keys, 130 stored failures/));
+  const todo = await guest.page("todo");
+  assert.deepEqual(
+    todo.rows("Held keys").map((row) => [row["Held keys"], row["Stored failures"]]),
+    [["100", "130"]],
+  );
+  const pages = await guest.walk(todo.links("Show the keys")[0] ?? assert.fail(), "Next");
+  const listed = pages.flatMap((page) => page.rows("Key").map((row) => row.Key));
+  assert.deepEqual(listed.sort(), [...names("failed", 130), ...names("held", 100)].sort());
+  const form = await guest.page(pages[0]?.links("Resolve all that match")[0] ?? assert.fail());
+  form.expect(200, /100 held keys and 130 stored failures.*Their causes differ/);
+});
+
+test("a period does not release a request that may have run, and names it", async () => {
+  const tenant = "period";
+  await fail(node, { tenant, endpoint: CHARGES, key: "first" });
+  await hold("hanging", { tenant });
+  const form = await formOfAll({ tenant, state: "unresolved", since: "1h" });
+  (await visitor.submit(form.expect(200, /leaves out 2 keys that may have run in part/), NOT_RUN)).expect(200);
+  await untilReported(/Resolved 0 of 2 keys, and left 2 unchanged.*hanging Its cause is.*first It may have been/);
+  assert.deepEqual(await keysIn(tenant, "unresolved"), ["first", "hanging"]);
+});
+
+test("a key of an endpoint with a check says that the check is asked, and pages nobody yet", async () => {
+  const [own, url] = [await startNode(), "http://127.0.0.1:9/check"];
+  const guest = new Visitor(own.url);
+  await applyPolicies(own, `[policy.charges]\nendpoints = ["${CHARGES}"]\nseverity = "critical"\ncheck = "${url}"`);
+  await abandon(own, { tenant: TENANT, endpoint: CHARGES, key: "asked" }, undefined, "timeout");
+  const page = await guest.page("keys", { tenant: TENANT, key: "asked" });
+  assert.equal(page.expect(200, /Its check is asked until it answers/).facts.Check, url);
+  (await guest.page("todo")).expect(200, /No key waits for a person.*asked about 1 held key/);
+});
+
 test("a form that is sent twice says that the key is resolved, unless its response was edited", async () => {
   for (const [key, verdict] of Object.entries({ "twice-ran": RAN, "twice-not-run": NOT_RUN })) {
     await hold(key);

@@ -199,16 +199,103 @@ async fn a_verdict_on_many_keys_takes_those_that_match() -> anyhow::Result<()> {
     for (filter, resolved) in [
         ("--endpoint refund --with-failures".to_owned(), 0),
         ("--cause timeout".to_owned(), 0),
-        (format!("--cause status --with-failures --until {later}"), 3),
+        (format!("--cause status --with-failures --until {later} --executed-status 201"), 3),
         (format!("--since {later}"), 0),
-        ("--cause Silence".to_owned(), 5),
-        (format!("--with-failures --since {later}"), 2),
+        ("--cause Silence --since 1h".to_owned(), 5),
+        ("--with-failures".to_owned(), 2),
     ] {
-        let result = result_of(resolve_all(address, &format!("{filter} --not-executed {SIGNED}"))?).await?;
+        let verdict = if filter.contains("--executed") { "" } else { " --not-executed" };
+        let result = result_of(resolve_all(address, &format!("{filter}{verdict} {SIGNED}"))?).await?;
         ensure!(result == (Some(0), resolved, 0), "{filter}: {result:?}");
     }
-    ensure!(!begin(&client, "pay", "pay-5", 60_000).await?.possible_duplicate);
+    ensure!(!begin(&client, "pay", "pay-9", 60_000).await?.possible_duplicate);
     ensure!(look_up(address, "pay-8").await?.envelope.is_some() && held(address).await? == 1.0);
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_failures_and_held_keys_have_one_finding_and_one_list() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let mut node = server(&place, "")?.run().await?;
+    fill(node.address(), "pay", 0..7, Some(&FAILURE)).await?;
+    fill(node.address(), "pay", 7..9, Some(&payload::envelope(1, 10))).await?;
+    let status = ctl(&node, "status --fail-if-urgent", 0)?;
+    ensure!(status.contains("7 requests with an unknown outcome (7 stored failures)"), "{status}");
+    fill(node.address(), "mail", 0..2, None).await?;
+    until_held(node.address(), |keys| keys == 2.0).await?;
+    node.kill()?;
+
+    let node = server(&place, "")?.run().await?;
+    ctl(&node, &format!("key resolve acme pay-0 --correct --not-executed {SIGNED}"), 0)?;
+    let status = ctl(&node, "status --fail-if-urgent", 1)?;
+    let finding = "8 requests with an unknown outcome (2 held keys, 6 stored failures), the oldest held key on mail";
+    ensure!(status.contains(finding) && status.matches("unknown outcome").count() == 1, "{status}");
+    for (limit, listed, has_more) in [(100, 8, false), (2, 2, true), (5, 5, true)] {
+        let list = ctl(&node, &format!("key list acme --state unresolved --limit {limit}"), 0)?;
+        ensure!(list.matches(" outcome_unknown ").count() + list.matches(" failed ").count() == listed, "{list}");
+        ensure!(list.contains("there may be more") == has_more, "{list}");
+    }
+    node.stop().await
+}
+
+/// The database fails while `charged` is between its charge and its second statement.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_period_releases_no_request_that_was_running_when_the_trouble_began() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = server(&place, "")?.run().await?;
+    let (address, client) = (node.address(), &Client::grpc(node.address())?);
+    for (endpoint, is_held) in [("stores", false), ("holds", true)] {
+        let fail = async |key: &str, grant: api::Granted| {
+            if !is_held {
+                return key_calls::complete(client, key, &grant, &FAILURE).await.map(drop);
+            }
+            let (tenant, key, cause) = (key_calls::TENANT.to_owned(), key.to_owned(), "exception Error".to_owned());
+            let request = api::ExtendRequest { tenant, key, token: grant.token, lease_ms: 5 * SHORT_MS, cause };
+            client.extend(request).await.map(drop).map_err(|error| anyhow::anyhow!("{error:?}"))
+        };
+        let [charged, first, later, silent] =
+            ["charged", "first", "later", "silent"].map(|key| format!("{endpoint}-{key}"));
+        let running = begin(client, endpoint, &charged, 60_000).await?;
+        fail(&first, begin(client, endpoint, &first, 60_000).await?).await?;
+        let known_at = clock::wall_unix_ms() + 100;
+        harness::until("the margin", AGREEMENT_TIMEOUT, async || Ok((clock::wall_unix_ms() > known_at).then_some(())))
+            .await?;
+        fail(&later, begin(client, endpoint, &later, 60_000).await?).await?;
+        fail(&charged, running).await?;
+        begin(client, endpoint, &silent, 5 * SHORT_MS).await?;
+    }
+    until_held(address, |keys| keys == 5.0).await?;
+    for resolved in [2, 0] {
+        let report =
+            ctl(&node, &format!("key resolve-all acme --since 1h --with-failures --not-executed --yes {SIGNED}"), 1)?;
+        ensure!(report.contains(&format!("Resolved {resolved} of")) && report.contains("left 6 unchanged"), "{report}");
+        ensure!(report.matches("-charged: it may have been running").count() == 2, "{report}");
+        ensure!(report.matches("-silent: its cause is").count() == 2 && !report.contains("-later"), "{report}");
+    }
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_verdict_begins_before_all_keys_are_listed_and_takes_no_later_one() -> anyhow::Result<()> {
+    const KEYS: u32 = 12_000;
+    let place = TestFolder::new()?;
+    let node = server(&place, "")?.run().await?;
+    let address = node.address();
+    fill(address, "pay", 0..KEYS, None).await?;
+    until_held(address, |keys| keys == f64::from(KEYS)).await?;
+    let counted = ctl(&node, &format!("key resolve-all acme --not-executed {SIGNED}"), 2)?;
+    ensure!(counted.contains("at least 10"), "{counted}");
+    let run = resolve_all(address, &format!("--with-failures --not-executed {SIGNED}"))?;
+    until_held(address, |keys| keys < f64::from(KEYS)).await?;
+    fill(address, "pay", KEYS..KEYS + 20, Some(&FAILURE)).await?;
+    ensure!(result_of(run).await? == (Some(0), KEYS.into(), 0));
+    ensure!(ctl(&node, "key list acme --state unresolved", 0)?.matches(" failed ").count() == 20);
+
+    // A released key stays for its retention, and its retry needs no room in the quota.
+    ctl(&node, &format!("tenant create acme --max-keys 100 {SIGNED}"), 0)?;
+    let client = Client::grpc(address)?;
+    ensure!(matches!(ReserveCall::new("new", 1).outcome(&client).await?, Outcome::Limited(_)));
+    ensure!(!begin(&client, "pay", "pay-0", 60_000).await?.possible_duplicate);
     node.stop().await
 }
 

@@ -149,6 +149,7 @@ type ListKeysResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keys          []*KeySummary          `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	Next          string                 `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
+	AsOfUnixMs    uint64                 `protobuf:"varint,3,opt,name=as_of_unix_ms,json=asOfUnixMs,proto3" json:"as_of_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -197,6 +198,13 @@ func (x *ListKeysResponse) GetNext() string {
 	return ""
 }
 
+func (x *ListKeysResponse) GetAsOfUnixMs() uint64 {
+	if x != nil {
+		return x.AsOfUnixMs
+	}
+	return 0
+}
+
 type KeySummary struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Key             string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -213,6 +221,7 @@ type KeySummary struct {
 	Kept            bool                   `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
 	Dated           bool                   `protobuf:"varint,13,opt,name=dated,proto3" json:"dated,omitempty"`
 	Failed          bool                   `protobuf:"varint,14,opt,name=failed,proto3" json:"failed,omitempty"`
+	FailedAtUnixMs  uint64                 `protobuf:"varint,15,opt,name=failed_at_unix_ms,json=failedAtUnixMs,proto3" json:"failed_at_unix_ms,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -343,6 +352,13 @@ func (x *KeySummary) GetFailed() bool {
 		return x.Failed
 	}
 	return false
+}
+
+func (x *KeySummary) GetFailedAtUnixMs() uint64 {
+	if x != nil {
+		return x.FailedAtUnixMs
+	}
+	return 0
 }
 
 type WatchKeysRequest struct {
@@ -737,10 +753,12 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\runtil_unix_ms\x18\n" +
 	" \x01(\x04R\vuntilUnixMs\x12\x12\n" +
 	"\x04kept\x18\v \x01(\bR\x04keptB\b\n" +
-	"\x06_limit\"S\n" +
+	"\x06_limit\"v\n" +
 	"\x10ListKeysResponse\x12+\n" +
 	"\x04keys\x18\x01 \x03(\v2\x17.holdfast.v1.KeySummaryR\x04keys\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\xe8\x03\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\x12!\n" +
+	"\ras_of_unix_ms\x18\x03 \x01(\x04R\n" +
+	"asOfUnixMs\"\x93\x04\n" +
 	"\n" +
 	"KeySummary\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
@@ -757,7 +775,8 @@ const file_holdfast_v1_queries_proto_rawDesc = "" +
 	"\brevision\x18\v \x01(\rH\x00R\brevision\x88\x01\x01\x12\x12\n" +
 	"\x04kept\x18\f \x01(\bR\x04kept\x12\x14\n" +
 	"\x05dated\x18\r \x01(\bR\x05dated\x12\x16\n" +
-	"\x06failed\x18\x0e \x01(\bR\x06failedB\v\n" +
+	"\x06failed\x18\x0e \x01(\bR\x06failed\x12)\n" +
+	"\x11failed_at_unix_ms\x18\x0f \x01(\x04R\x0efailedAtUnixMsB\v\n" +
 	"\t_revision\"j\n" +
 	"\x10WatchKeysRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +

@@ -3744,6 +3744,7 @@ type Record struct {
 	Acknowledged       bool                   `protobuf:"varint,21,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
 	Dated              bool                   `protobuf:"varint,22,opt,name=dated,proto3" json:"dated,omitempty"`
 	OtherCaller        string                 `protobuf:"bytes,23,opt,name=other_caller,json=otherCaller,proto3" json:"other_caller,omitempty"`
+	Check              string                 `protobuf:"bytes,24,opt,name=check,proto3" json:"check,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -3935,6 +3936,13 @@ func (x *Record) GetDated() bool {
 func (x *Record) GetOtherCaller() string {
 	if x != nil {
 		return x.OtherCaller
+	}
+	return ""
+}
+
+func (x *Record) GetCheck() string {
+	if x != nil {
+		return x.Check
 	}
 	return ""
 }
@@ -5827,7 +5835,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x06Unused\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x18\n" +
 	"\ahealthy\x18\x02 \x01(\bR\ahealthy\x12\x1a\n" +
-	"\breleased\x18\x03 \x01(\bR\breleased\"\x8d\a\n" +
+	"\breleased\x18\x03 \x01(\bR\breleased\"\xa3\a\n" +
 	"\x06Record\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12/\n" +
@@ -5854,7 +5862,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\bdelivery\x18\x14 \x01(\v2\x14.holdfast.v1.RequestR\bdelivery\x12\"\n" +
 	"\facknowledged\x18\x15 \x01(\bR\facknowledged\x12\x14\n" +
 	"\x05dated\x18\x16 \x01(\bR\x05dated\x12!\n" +
-	"\fother_caller\x18\x17 \x01(\tR\votherCallerB\v\n" +
+	"\fother_caller\x18\x17 \x01(\tR\votherCaller\x12\x14\n" +
+	"\x05check\x18\x18 \x01(\tR\x05checkB\v\n" +
 	"\t_revision\"\x86\x01\n" +
 	"\x05Event\x12\x1c\n" +
 	"\n" +

@@ -10,13 +10,13 @@ use crate::cli::ctl::record_format;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::cli::parse;
-use crate::serving::api::queries::{LISTED_STATES, in_listed_state};
+use crate::serving::api::queries::{LISTED_STATES, lists_of_state};
 
 /// Flags of `holdfast ctl key list`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  holdfast ctl key list shop --state outcome_unknown
+  holdfast ctl key list shop --state unresolved
   holdfast ctl key list shop --state failed --since 2h
   holdfast ctl key list shop --endpoint 'POST /v1/charges' --limit 20")]
 pub(super) struct List {
@@ -24,7 +24,7 @@ pub(super) struct List {
     filter: FilterArgs,
 
     /// Only keys in this state. Held keys have `outcome_unknown`. Failed keys are completed with a stored failure, such
-    /// as a 500. Unfinished keys are lapsed, held, or were released with a checkpoint. Kept keys have the delivery of
+    /// as a 500. Unresolved keys are both. Unfinished keys are lapsed, held, or were released with a checkpoint. Kept keys have the delivery of
     /// a webhook that has not run
     #[arg(long, value_name = "STATE", value_parser = LISTED_STATES)]
     state: Option<String>,
@@ -45,7 +45,7 @@ pub(super) struct FilterArgs {
     #[arg(long, value_name = "NAME", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     endpoint: Option<String>,
 
-    /// Only keys with this cause, or with this part of it: timeout, disconnect, exception, status, silence, or a detail such as 500
+    /// Only keys with this cause, or with this part of it: timeout, disconnect, upload, exception, status, silence, or a detail such as 500
     #[arg(long, value_name = "CAUSE", value_parser = NonEmptyStringValueParser::new())]
     cause: Option<String>,
 
@@ -76,18 +76,17 @@ impl FilterArgs {
 
 /// Reads pages until the list or the limit ends, and prints the keys.
 pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Result<Exit, CommandError> {
-    let mut request = in_listed_state(list.filter.into_request()?, &list.state.unwrap_or_default());
-    let (mut keys, mut left) = (Vec::new(), list.limit);
-    let is_complete = loop {
-        request.limit = Some(left.min(*limits::LIST_KEYS.end()));
-        let page = node.response(node.queries().list_keys(request.clone()).await)?;
-        left = left.saturating_sub(u32::try_from(page.keys.len()).unwrap_or(u32::MAX));
-        keys.extend(page.keys);
-        if page.next.is_empty() || left == 0 {
-            break page.next.is_empty();
+    let (mut keys, mut left, mut is_complete) = (Vec::new(), list.limit, true);
+    for mut request in lists_of_state(&list.filter.into_request()?, &list.state.unwrap_or_default()) {
+        is_complete = false;
+        while left > 0 && !is_complete {
+            request.limit = Some(left.min(*limits::LIST_KEYS.end()));
+            let page = node.response(node.queries().list_keys(request.clone()).await)?;
+            left = left.saturating_sub(u32::try_from(page.keys.len()).unwrap_or(u32::MAX));
+            keys.extend(page.keys);
+            (is_complete, request.after) = (page.next.is_empty(), page.next);
         }
-        request.after = page.next;
-    };
+    }
     let rows = keys.iter().map(|key| {
         let state = if key.failed { "failed" } else { record_format::state_text(key.state) };
         let fencing = record_format::fencing(key.fencing.as_ref());
@@ -112,6 +111,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, list: List) -> Re
             "began_at_unix_ms": key.began_at_unix_ms,
             "cause": (!key.cause.is_empty()).then_some(&key.cause),
             "kept": key.kept,
+            "failed": key.failed,
             "dated": key.dated,
         })
     };

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::base::humanize;
 use crate::cli::output;
-use crate::serving::api::queries::UNDATED;
+use crate::serving::api::queries::{UNDATED, check_note};
 
 /// Maximum bytes of a body in the output for people. `--output json` has the whole body.
 const SHOWN_BODY_BYTES: usize = 512;
@@ -54,6 +54,7 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
         ("path", &record.path),
         ("correlation", &record.correlation_id),
         ("cause", &record.cause),
+        ("check", &record.check),
         ("other caller", &record.other_caller),
     ];
     rows.extend(story.into_iter().filter(|(_, text)| !text.is_empty()).map(|(name, text)| (name, one_line(text))));
@@ -80,6 +81,7 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
             rows.push((name, output::rfc3339(at_unix_ms)));
         }
     }
+    rows.extend(check_note(record).map(|note| ("note", note.to_owned())));
     if !record.dated && !record.cause.is_empty() {
         rows.push(("note", UNDATED.to_owned()));
     }

@@ -28,12 +28,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 #[command(after_help = "\
 Examples:
   holdfast ctl key resolve-all shop --endpoint 'POST /v1/charges' --cause disconnect \\
-      --not-executed --reason 'the service was not running, ticket 812'
+      --not-executed --reason 'the bank has none of these charges, ticket 812'
   holdfast ctl key resolve-all shop --since 2027-01-05T14:02:00Z --until 2027-01-05T14:03:00Z \\
       --with-failures --not-executed --reason 'the database was down, ticket 813'
 
-The command prints how many keys match, and asks once. It leaves a key alone that changes meanwhile, and then exits
-with 1. After an interruption, run it again.")]
+The command prints how many keys match, and asks once. After an interruption, run it again.
+
+It leaves a key alone that changes meanwhile. With a period, --not-executed also leaves those that may have been \
+running when the trouble began, and those without a failure of the service, unless --cause selects them. It names \
+such keys, and then exits with 1.")]
 pub(super) struct ResolveAll {
     #[command(flatten)]
     filter: FilterArgs,
@@ -71,7 +74,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, flags: ResolveAll
         (false, true) => Subject::WithFailures,
         (false, false) => Subject::Held,
     };
-    let selection = bulk_verdict::select(node, &filter, subject, on_page).await;
+    let selection = bulk_verdict::select(node, &filter, (subject, None), on_page).await;
     let selection = selection.map_err(|failure| match failure {
         CallFailure::Later(why) => CommandError::unavailable(anyhow!(why)),
         CallFailure::OfKey(why) | CallFailure::Fatal(why) => anyhow!(why).into(),
@@ -80,8 +83,8 @@ pub(super) async fn run(node: &NodeConnection, output: Output, flags: ResolveAll
     if !selection.keys.is_empty() && !flags.yes {
         confirm()?;
     }
-    let progress = Mutex::new(Progress { total: selection.keys.len() as u64, ..Progress::default() });
-    let mut applying = pin!(bulk_verdict::apply(node, &template, selection.keys, &progress));
+    let progress = Mutex::new(Progress::of(&selection));
+    let mut applying = pin!(bulk_verdict::apply(node, &template, selection, &progress));
     while tokio::time::timeout(PROGRESS_INTERVAL, applying.as_mut()).await.is_err() {
         output::emit_stderr(&bulk_verdict::lock(&progress).summary());
     }
@@ -122,7 +125,11 @@ pub(super) fn confirm() -> Result<(), CommandError> {
 
 fn report(output: Output, progress: Progress) -> Result<Exit, CommandError> {
     let examples = progress.examples.iter();
-    let lines: String = examples.clone().map(|(key, why)| format!("  {key}: {why}\n")).collect();
+    let mut lines: String = examples.clone().map(|(key, why)| format!("  {key}: {why}\n")).collect();
+    if progress.left > progress.examples.len() as u64 {
+        lines.push_str("`holdfast ctl key list` with the same filters and `--state unresolved` has the others.\n");
+    }
+    progress.notes.iter().for_each(|note| output::emit_stderr(note));
     let examples: Vec<_> = examples.map(|(key, why)| json!({ "key": key, "reason": why })).collect();
     let document = json!({ "matching": progress.total, "resolved": progress.resolved, "left": progress.left, "left_examples": examples });
     output.print(&format!("{}.\n{lines}", progress.summary()), &document)?;

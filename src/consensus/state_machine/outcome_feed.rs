@@ -166,6 +166,7 @@ impl OutcomeFeed {
                     began_at: LogTime::default(),
                     is_dated: false,
                     has_failed: false,
+                    failed_at: None,
                     cause: None,
                     revision: None,
                 });

@@ -356,7 +356,11 @@ impl KeyService {
     ) -> Result<Located<Option<KeyDetails>>, Failure> {
         let mut served = self.lead_key_call(&call.0, until).await?;
         let found = served.lookup(&call.0).await?;
-        let outcome = found.map(|found| KeyDetails { other_caller: self.other_callers.of_key(&call.0), ..found });
+        let outcome = found.map(|found| {
+            let is_open = [RecordState::InProgress, RecordState::OutcomeUnknown].contains(&found.state);
+            let check = is_open.then(|| self.config.check_of(&call.0.tenant, &found.endpoint)).flatten();
+            KeyDetails { other_caller: self.other_callers.of_key(&call.0), check, ..found }
+        });
         let is_free = outcome.as_ref().is_none_or(|found| found.state.is_free());
         if is_free && !served.confirm_sole_acting(until).await {
             return Err(region_unreachable(

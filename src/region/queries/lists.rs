@@ -18,11 +18,11 @@ use crate::base::time::LogTime;
 use crate::region::Region;
 use crate::region::failure::{Failure, overloaded, unexpected_reply};
 use crate::region::partition::Partition;
-use crate::reports::health::{Finding, of_waiting_work};
+use crate::reports::health::{Finding, of_unknown_outcomes, of_waiting_work};
 use crate::rules::multi_region::key_resolution::listed_record;
 use crate::rules::multi_region::merge::MergedRecord;
 use crate::rules::reservation::Record;
-use crate::rules::reservation::held::{self, HeldEndpoint, Waiting};
+use crate::rules::reservation::held::{self, HeldEndpoint, UnknownOutcomes, Waiting};
 use crate::rules::reservation::pause::PausedEndpoint;
 use crate::rules::reservation::record::RecordState;
 use crate::rules::reservation::summary::{KeyFilter, KeySummary};
@@ -124,7 +124,22 @@ impl KeyQueries<'_> {
     /// The held keys that a check may be asked about, in each partition that this node leads.
     pub(crate) fn awaiting_checks(self) -> impl Iterator<Item = (PartitionId, Vec<HeldEndpoint>)> {
         let led = self.region.partitions.iter().filter(|partition| partition.slot.is_serving());
-        led.map(|partition| (partition.id(), partition.waiting(Waiting::ForVerdict, None)))
+        led.map(|partition| {
+            let kinds = [Waiting::ForVerdict, Waiting::AfterUpload].into_iter();
+            (partition.id(), held::add_up(kinds.flat_map(|waiting| partition.waiting(waiting, None))))
+        })
+    }
+
+    /// The keys of [`KeyQueries::held`], and those whose outcome is unknown until they expire.
+    pub(crate) fn unknown_outcomes(self) -> UnknownOutcomes {
+        let (uploads, failures) = (self.count(Waiting::AfterUpload), self.count(Waiting::AfterFailure));
+        UnknownOutcomes { held: self.held(), uploads, failures }
+    }
+
+    /// The number of held keys that wait for their check, and not yet for a person.
+    pub(crate) fn left_to_checks(self) -> u64 {
+        let all = held::total(&self.count(Waiting::ForVerdict)) + held::total(&self.count(Waiting::ForPerson));
+        all.saturating_sub(held::total(&self.held()))
     }
 
     /// The same for the keys with the delivery of a webhook.
@@ -137,9 +152,10 @@ impl KeyQueries<'_> {
         self.count(Waiting::ToFinish)
     }
 
-    /// The findings on work that waits, and on callers that this node has refused.
+    /// The findings on unknown outcomes, on work that waits, and on callers that this node has refused.
     pub(crate) fn findings(self, now_unix_ms: u64) -> Vec<Finding> {
         let mut findings = of_waiting_work(&self.paused(), &self.kept(), &self.suspended(), now_unix_ms);
+        findings.extend(of_unknown_outcomes(&self.unknown_outcomes()));
         findings.extend(self.region.keys.other_callers.findings(clock::monotonic()));
         findings.extend(self.region.keys.silent_checks.findings());
         findings

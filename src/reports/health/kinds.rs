@@ -80,6 +80,7 @@ kinds! {
     OF_USE:
     OUTCOMES_UNKNOWN = "outcomes_unknown" PAGE "HoldfastOutcomesUnknown" "unknown-outcomes";
     INDEFINITE = "indefinite_failures" PAGE "HoldfastIndefiniteFailures" "slow-node";
+    FAILURES_STORED = "failures_stored" TICKET "" "unknown-outcomes";
     WORK_PAUSED = "work_paused" TICKET "HoldfastWorkPaused" "unknown-outcomes";
     CHECK_SILENT = "check_silent" TICKET "" "unknown-outcomes";
     EVENTS_KEPT = "events_kept" TICKET "HoldfastEventsKept" "unknown-outcomes";

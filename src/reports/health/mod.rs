@@ -7,7 +7,7 @@
 //! | `survival` | What further loss would the cluster survive? |
 //! | `slow_nodes` | Which voter is much slower than the others? |
 //! | `policies` | Which policies do requests really get? |
-//! | `waiting_work` | Which jobs and webhooks wait? Status and console add this to the judgement. |
+//! | `waiting_work` | Which requests, jobs and webhooks wait? Status and console add this to the judgement. |
 //! | `findings`, `kinds` | What is wrong, and what is configured but not in force? |
 //!
 //! Not here: readiness, which depends on no other node, and what clients do, of which the console keeps a history.
@@ -31,7 +31,7 @@ pub(crate) use self::kinds::Finding;
 pub(crate) use self::new_keys::NewKeys;
 pub(crate) use self::policies::PoliciesInForce;
 pub(crate) use self::survival::Survival;
-pub(crate) use self::waiting_work::of_waiting_work;
+pub(crate) use self::waiting_work::{of_unknown_outcomes, of_waiting_work};
 
 /// The health of a cluster, as one of its nodes sees it.
 #[derive(Clone, Debug, Default)]

@@ -3,6 +3,7 @@
 //! A status does not show that nothing was done: a handler may charge, and then pass on a provider's 429. So the first
 //! response is final, unless it invites the retry. `sdk/conformance/vectors/endings.json` has the table.
 //!
+//! * `proxy_status`: reads whether a proxy has never connected to the service.
 //! * `reply`: reads what a response says about its request.
 //! * `statuses`: the statuses that a policy names.
 //!
@@ -10,6 +11,7 @@
 //! tests with policies are in `policy/ending_tests.rs`.
 
 mod grpc;
+pub(crate) mod proxy_status;
 pub(crate) mod reply;
 pub mod statuses;
 
@@ -156,6 +158,7 @@ pub(crate) fn cause(facts: &Facts) -> Option<String> {
     let status = facts.reply.map(|reply| reply.status);
     match (facts.interruption, &facts.exception, status) {
         (Some(Interruption::Timeout), ..) => Some("timeout".to_owned()),
+        (Some(Interruption::Upload), ..) if !facts.was_tried_before => Some("upload".to_owned()),
         (Some(Interruption::Disconnect | Interruption::Upload), ..) => Some("disconnect".to_owned()),
         (None, Some(kind), _) => Some(format!("exception {kind}")),
         (None, None, _) if facts.was_tried_before => Some("disconnect".to_owned()),

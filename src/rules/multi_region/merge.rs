@@ -214,6 +214,13 @@ impl MergedRecord {
             && !self.has_answer_of_check(NoteKind::Undecided)
     }
 
+    /// As [`Record::is_broken_upload`], if the key is held.
+    pub(crate) fn is_broken_upload(&self) -> bool {
+        self.story.as_deref().is_some_and(Story::is_broken_upload)
+            && self.is_open_to_check()
+            && self.attempts.iter().filter(|attempt| attempt.may_have_run()).count() + self.not_kept.len() == 1
+    }
+
     fn has_answer_of_check(&self, kind: NoteKind) -> bool {
         let open = self.attempts.iter().filter(|attempt| attempt.may_have_run());
         Note::covers(self.note(), kind, open.map(|attempt| attempt.token.fencing))
@@ -410,6 +417,7 @@ impl MergedRecord {
         let answer = self.answer().map(|(_, completion)| completion);
         let waits = self.attempts.iter().any(|attempt| match attempt.phase {
             ReplicatedPhase::InProgress { .. } if attempt.token.region.is_none() => true,
+            ReplicatedPhase::Lapsed if self.is_broken_upload() => false,
             ReplicatedPhase::InProgress { .. } | ReplicatedPhase::Lapsed => self.holds(terms),
             ReplicatedPhase::Released | ReplicatedPhase::Completed(_) => false,
         });

@@ -1,8 +1,7 @@
-//! Counts held keys, kept deliveries and unfinished sagas by tenant and endpoint as their records change, so that gauges and pages need no scan.
+//! Counts held keys, stored failures, kept deliveries and unfinished sagas by tenant and endpoint as their records change, so that gauges and pages need no scan.
 
 use std::collections::BTreeMap;
 
-use crate::base::humanize::counted;
 use crate::base::ids::{EndpointName, TenantId};
 use crate::base::time::LogTime;
 
@@ -20,10 +19,25 @@ pub(crate) enum Waiting {
     ForVerdict,
     /// It is held, and no check will settle it.
     ForPerson,
+    /// It is held after a broken upload, until it expires. A check may be asked about it.
+    AfterUpload,
+    /// It has a stored failure, until it expires.
+    AfterFailure,
     /// It has the delivery of a webhook.
     ToRun,
     /// It has a saga that no attempt continues, and is not held.
     ToFinish,
+}
+
+impl Waiting {
+    /// What a held key waits for.
+    pub(crate) const fn of_held(is_broken_upload: bool, is_open_to_check: bool) -> Self {
+        match (is_broken_upload, is_open_to_check) {
+            (true, _) => Self::AfterUpload,
+            (false, true) => Self::ForVerdict,
+            (false, false) => Self::ForPerson,
+        }
+    }
 }
 
 /// A key that has become held, or is no longer.
@@ -77,11 +91,25 @@ impl HeldKeys {
     }
 }
 
-/// How many keys are held, and where the oldest is. `held` is as [`add_up`] returns it. `None` if it is empty.
-pub(crate) fn summary(held: &[HeldEndpoint]) -> Option<String> {
-    let (oldest, keys) = (held.first()?, held.iter().map(|one| one.keys).sum::<u64>());
-    let (requests, which) = (counted(keys, "request"), if keys > 1 { "the oldest " } else { "" });
-    Some(format!("{requests} with an unknown outcome, {which}on {} of {}", oldest.endpoint, oldest.tenant))
+/// The endpoints that have keys with an unknown outcome. Each list is as [`add_up`] returns it.
+#[derive(Debug, Default)]
+pub(crate) struct UnknownOutcomes {
+    /// The keys that wait for a person.
+    pub(crate) held: Vec<HeldEndpoint>,
+    pub(crate) uploads: Vec<HeldEndpoint>,
+    pub(crate) failures: Vec<HeldEndpoint>,
+}
+
+impl UnknownOutcomes {
+    /// The sums of all kinds.
+    pub(crate) fn endpoints(&self) -> Vec<HeldEndpoint> {
+        add_up([&self.held, &self.uploads, &self.failures].into_iter().flatten().cloned())
+    }
+}
+
+/// The keys of all these endpoints.
+pub(crate) fn total(endpoints: &[HeldEndpoint]) -> u64 {
+    endpoints.iter().map(|one| one.keys).sum()
 }
 
 /// Adds up the endpoints of several groups. The one with the oldest request comes first.

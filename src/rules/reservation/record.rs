@@ -509,6 +509,14 @@ impl Record {
         reported.or(matches!(self.state(), RecordState::Lapsed | RecordState::OutcomeUnknown).then_some(SILENCE))
     }
 
+    /// Whether the key is held only because its caller has broken off an upload. Any caller can make such keys, so they page
+    /// nobody, and expire like a stored failure. One that a check has found to be done in part waits for a person.
+    pub(crate) fn is_broken_upload(&self) -> bool {
+        self.story.as_deref().is_some_and(Story::is_broken_upload)
+            && self.awaits_check()
+            && self.attempts.iter().filter(|attempt| attempt.phase != Phase::Released).count() == 1
+    }
+
     /// Whether the answer is a failure that the service has stored.
     #[must_use]
     pub(crate) fn has_failed(&self) -> bool {

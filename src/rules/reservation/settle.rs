@@ -79,11 +79,12 @@ fn release_grant(record: &Record, token: FencingToken, event: EventKind, context
 }
 
 /// Sets the expiry of a record without an answer. It has none while it is in progress, its outcome is unknown, or it
-/// has [kept work](Record::has_kept_work).
+/// has [kept work](Record::has_kept_work). A [broken upload](Record::is_broken_upload) has one all the same.
 pub(super) fn set_idle_expiry(record: &mut Record, context: &KeyContext) {
     record.idle_expires_at = match record.state() {
         _ if record.has_kept_work() => None,
         RecordState::Released | RecordState::Lapsed => Some(expiry(record.terms.retention_ms, context)),
+        RecordState::OutcomeUnknown if record.is_broken_upload() => Some(expiry(record.terms.retention_ms, context)),
         RecordState::Absent | RecordState::InProgress | RecordState::OutcomeUnknown | RecordState::Completed => None,
     };
 }

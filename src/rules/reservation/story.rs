@@ -12,6 +12,8 @@ use crate::rules::reservation::pause::Worker;
 pub(crate) const SILENCE: &str = "silence";
 /// The cause of an attempt whose connection has broken. Its work may go on, but its response is lost.
 const DISCONNECT: &str = "disconnect";
+/// The cause of an attempt whose caller has broken off the body of its request.
+const UPLOAD: &str = "upload";
 
 /// The story of a key's last request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,7 +94,13 @@ impl Story {
 
     /// Whether the attempt has lost its connection, so that no response will follow.
     pub(crate) fn is_disconnected(&self) -> bool {
-        is_of_kind(&self.cause, DISCONNECT)
+        is_of_kind(&self.cause, DISCONNECT) || self.is_broken_upload()
+    }
+
+    /// Whether the caller has broken off its request. Only a dated story counts, because nodes before version 18 of the
+    /// cluster treat this cause like any other.
+    pub(crate) fn is_broken_upload(&self) -> bool {
+        self.dated_at.is_some() && &*self.cause == UPLOAD
     }
 }
 

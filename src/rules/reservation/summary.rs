@@ -2,7 +2,7 @@
 
 use crate::base::ids::{EndpointName, FencingToken};
 use crate::base::time::LogTime;
-use crate::rules::reservation::record::{Record, RecordState};
+use crate::rules::reservation::record::{EventKind, HistoryEvent, Record, RecordState};
 
 /// A key without its fingerprint, history and response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub(crate) struct KeySummary {
     pub is_dated: bool,
     /// Whether its answer is a stored failure.
     pub has_failed: bool,
+    /// When the attempt has reported its cause, if this region knows that.
+    pub failed_at: Option<LogTime>,
     /// Why that has no outcome, or has failed.
     pub cause: Option<String>,
     /// See [`Record::revision`].
@@ -45,7 +47,12 @@ impl KeySummary {
         let attempt = record.deciding_attempt()?;
         let completed_at = record.answer.map(|answer| answer.dates().0);
         let changes = [record.history.last().map(|event| event.at), record.dated_at(), completed_at];
+        let reports_cause = |event: &&HistoryEvent| {
+            event.kind == EventKind::Extended && event.token == attempt.token && !event.detail.is_empty()
+        };
+        let reported_at = || record.history.iter().rfind(reports_cause).map(|event| event.at);
         Some(Self {
+            failed_at: if record.has_failed() { completed_at } else { reported_at() },
             key: key.to_owned(),
             state: record.state(),
             endpoint: record.endpoint.as_str().to_owned(),

@@ -31,12 +31,45 @@ use crate::rules::reservation::summary::{KeyFilter, KeySummary};
 pub(crate) const UNDATED: &str =
     "The store does not know the real time of this request, which may be later than shown.";
 
-/// The states by which people list keys.
-pub(crate) const LISTED_STATES: [&str; 8] =
-    ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "failed", "unfinished", "kept"];
+/// What people are told about the part of a check in the state of a key. `None` if it has none.
+pub(crate) fn check_note(record: &v1::Record) -> Option<&'static str> {
+    let is_step = |event: &&v1::Event| ["granted", "claimed", "resolved", "undecided"].contains(&event.kind.as_str());
+    let last = record.history.iter().rfind(is_step);
+    let is_by_check = last.is_some_and(|last| last.kind == "resolved" && last.detail.starts_with("check: http"));
+    let is_asked = !record.check.is_empty() && record.checkpoint.is_none();
+    match record.state() {
+        v1::KeyState::OutcomeUnknown if last.is_some_and(|last| last.kind == "undecided") => {
+            Some("Its check cannot settle it, and is not asked again. A person has to resolve it.")
+        }
+        v1::KeyState::OutcomeUnknown if is_asked => Some("Its check is asked until it answers."),
+        v1::KeyState::Held if is_asked && !record.cause.is_empty() => {
+            Some("Its check is asked when its lease has ended.")
+        }
+        v1::KeyState::Released | v1::KeyState::Lapsed if is_by_check => {
+            Some("Its check has answered that it did not run.")
+        }
+        v1::KeyState::Completed if is_by_check => Some("Its response is the answer of its check."),
+        v1::KeyState::Unspecified
+        | v1::KeyState::Absent
+        | v1::KeyState::Held
+        | v1::KeyState::Lapsed
+        | v1::KeyState::OutcomeUnknown
+        | v1::KeyState::Released
+        | v1::KeyState::Completed => None,
+    }
+}
 
-/// Restricts a list to one of [`LISTED_STATES`]. Any other name selects all states.
-pub(crate) fn in_listed_state(request: v1::ListKeysRequest, name: &str) -> v1::ListKeysRequest {
+/// The states by which people list keys.
+pub(crate) const LISTED_STATES: [&str; 9] =
+    ["unresolved", "in_progress", "lapsed", "outcome_unknown", "released", "completed", "failed", "unfinished", "kept"];
+
+/// The lists that together have the keys of `request` in one of [`LISTED_STATES`]. Any other name selects all states.
+pub(crate) fn lists_of_state(request: &v1::ListKeysRequest, name: &str) -> Vec<v1::ListKeysRequest> {
+    let names: &[&str] = if name == "unresolved" { &["outcome_unknown", "failed"] } else { &[name] };
+    names.iter().map(|name| in_listed_state(request.clone(), name)).collect()
+}
+
+fn in_listed_state(request: v1::ListKeysRequest, name: &str) -> v1::ListKeysRequest {
     let state = match name {
         "in_progress" => v1::KeyState::Held,
         "lapsed" => v1::KeyState::Lapsed,
@@ -227,8 +260,10 @@ pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> 
     };
     let (partition, after) = parse_cursor(&after, router.region().partition_count()).ok_or_else(invalid_cursor)?;
     let scan = KeyScan { tenant: known_tenant(router, &tenant).await?, filter, partition, after };
+    let as_of_unix_ms = if router.region().cluster_config().version.has_dates() { clock::wall_unix_ms() } else { 0 };
     let page = router.list_keys(scan, limit as usize, default_deadline()).await?;
     Ok(v1::ListKeysResponse {
+        as_of_unix_ms,
         keys: page.keys.into_iter().map(summary_message).collect(),
         next: page.next.map(|(partition, key)| format_cursor(partition, &key)).unwrap_or_default(),
     })
@@ -293,6 +328,7 @@ fn summary_message(summary: KeySummary) -> v1::KeySummary {
         kept: summary.has_delivery,
         dated: summary.is_dated,
         failed: summary.has_failed,
+        failed_at_unix_ms: summary.failed_at.map_or(0, LogTime::unix_ms),
     }
 }
 

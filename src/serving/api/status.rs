@@ -7,18 +7,12 @@ use crate::base::ids::PolicyName;
 use crate::base::{clock, humanize};
 use crate::region::Region;
 use crate::region::admin::status::Status;
-use crate::reports::health::{Finding, PoliciesInForce, kinds};
-use crate::rules::reservation::held;
+use crate::reports::health::PoliciesInForce;
 
 /// The status, with findings on keys and work that wait. The node is well all the same.
 pub(super) fn with_held_keys(region: &Region) -> Status {
     let mut status = region.admin().status();
     let (keys, findings) = (region.key_queries(), &mut status.health.findings);
-    if let Some(summary) = held::summary(&keys.held()) {
-        let advice = "Each may or may not have run, and its retries are refused. `holdfast ctl key list TENANT --state \
-            outcome_unknown` lists them. Find out what ran, and record it with `holdfast ctl key resolve` or `resolve-all`.";
-        findings.push(Finding { kind: &kinds::OUTCOMES_UNKNOWN, summary, advice });
-    }
     findings.extend(keys.findings(clock::wall_unix_ms()));
     findings.sort_by_key(|finding| finding.kind.rank());
     status

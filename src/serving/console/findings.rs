@@ -10,10 +10,9 @@ use super::visit::link;
 use super::widgets::{counted, duration};
 use crate::base::{humanize, limits};
 use crate::reports::health::kinds::{
-    self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OUTCOMES_UNKNOWN, OVERLOADED,
-    QUOTA_NEAR, VERDICT_CONTRADICTED,
+    self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OVERLOADED, QUOTA_NEAR,
+    VERDICT_CONTRADICTED,
 };
-use crate::rules::reservation::held::{self, HeldEndpoint};
 
 const MAX_OVERLOADS_PER_MINUTE: u64 = 60;
 const MAX_INDEFINITE_PER_MINUTE: u64 = 6;
@@ -46,13 +45,13 @@ impl Findings {
     }
 }
 
-/// All findings, worst first. `of_work` are those on jobs and webhooks that wait.
-pub(super) fn findings(sample: &Sample, held: &[HeldEndpoint], of_work: &[kinds::Finding]) -> Vec<LinkedFinding> {
+/// All findings, worst first. `of_work` are those on requests, jobs and webhooks that wait.
+pub(super) fn findings(sample: &Sample, of_work: &[kinds::Finding]) -> Vec<LinkedFinding> {
     let mut found = Findings::default();
     for finding in sample.health.findings.iter().chain(of_work) {
         found.add(finding.kind, &link(page_of(finding.kind), &[]), finding.summary.clone(), finding.advice);
     }
-    of_keys(&mut found, sample, held);
+    of_keys(&mut found, sample);
     of_calls(&mut found, sample);
     found.0.sort_by_key(|finding| finding.kind.rank());
     found.0
@@ -64,20 +63,16 @@ fn page_of(kind: &Kind) -> &'static str {
         kinds::REGION_DOWN | kinds::NO_HOME_LEASE | kinds::REGIONS_BEHIND | kinds::CHANGE_PENDING => "regions",
         kinds::POLICY_OVERRIDDEN | kinds::POLICY_UNMATCHED => "policies",
         kinds::KEYS_IN_DOUBT | kinds::WORK_PAUSED | kinds::EVENTS_KEPT | kinds::SAGAS_UNFINISHED => "todo",
+        kinds::OUTCOMES_UNKNOWN | kinds::FAILURES_STORED | kinds::CHECK_SILENT => "todo",
         kinds::OTHER_CALLERS => "endpoints",
         kinds::TOKEN => "audit",
         _ => "nodes",
     }
 }
 
-fn of_keys(found: &mut Findings, sample: &Sample, held: &[HeldEndpoint]) {
+fn of_keys(found: &mut Findings, sample: &Sample) {
     let todo = link("todo", &[]);
     let on = |count: usize, endpoint: &str| format!(", {}on {endpoint}", if count > 1 { "the oldest " } else { "" });
-    if let Some(summary) = held::summary(held) {
-        let advice = "Each may or may not have run. Its retries are refused, so it does not run twice, and its caller waits. \
-            Find out what ran, and resolve it.";
-        found.add(&OUTCOMES_UNKNOWN, &todo, summary, advice);
-    }
     for key in sample.contradicted.iter().rev() {
         let summary = format!("The verdict on key {} of {} was wrong", key.key, key.tenant);
         let advice = "Its service has reported another outcome in the last 24 hours. The request may have run twice, or \

@@ -214,8 +214,7 @@ impl GroupBatch {
         let is_unfinished = |record: Option<&MergedRecord>| record.is_some_and(MergedRecord::may_be_unfinished);
         self.index_unfinished(key, is_unfinished(before), is_unfinished(after));
         self.index(key, RecordRow::InProgress, before.is_some_and(is_in_progress), after.is_some_and(is_in_progress));
-        let has_failed = |record: &MergedRecord| record.story.as_ref().is_some_and(|story| story.is_failure());
-        self.index(key, RecordRow::Failed, before.is_some_and(has_failed), after.is_some_and(has_failed));
+        self.index_failed(key, before.and_then(merged_failed_since), after.and_then(merged_failed_since));
         self.count_held(key, before.and_then(merged_held_since), after.and_then(merged_held_since));
         let [was, is] = [before, after].map(|record| record.and_then(merged_suspended_since));
         self.count(key, Waiting::ToFinish, was, is);
@@ -235,7 +234,12 @@ impl GroupBatch {
 
 pub(super) fn merged_held_since(record: &MergedRecord) -> HeldFor<'_> {
     let since = record.endpoint().zip(record.held_since())?;
-    Some((if record.is_open_to_check() { Waiting::ForVerdict } else { Waiting::ForPerson }, since))
+    Some((Waiting::of_held(record.is_broken_upload(), record.is_open_to_check()), since))
+}
+
+pub(super) fn merged_failed_since(record: &MergedRecord) -> HeldSince<'_> {
+    let story = record.story.as_ref().filter(|story| story.is_failure())?;
+    Some((record.endpoint()?, story.date()))
 }
 
 pub(super) fn merged_suspended_since(record: &MergedRecord) -> HeldSince<'_> {

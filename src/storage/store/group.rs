@@ -139,7 +139,7 @@ impl GroupBatch {
             (true, true) | (false, false) => {}
         }
         self.index_unfinished(key, before.is_some_and(Record::is_unfinished), after.is_unfinished());
-        self.index(key, RecordRow::Failed, before.is_some_and(Record::has_failed), after.has_failed());
+        self.index_failed(key, before.and_then(failed_since), failed_since(after));
         self.count_held(key, before.and_then(held_since), held_since(after));
         self.count(key, Waiting::ToFinish, before.and_then(suspended_since), suspended_since(after));
         self.index_kept(key, before.and_then(kept_since), kept_since(after));
@@ -157,6 +157,11 @@ impl GroupBatch {
             (true, false) => self.delete_part(key, mark),
             (true, true) | (false, false) => {}
         }
+    }
+
+    pub(super) fn index_failed(&mut self, key: &RecordKey, before: HeldSince<'_>, after: HeldSince<'_>) {
+        self.index(key, RecordRow::Failed, before.is_some(), after.is_some());
+        self.count(key, Waiting::AfterFailure, before, after);
     }
 
     pub(super) fn index_kept(&mut self, key: &RecordKey, before: HeldSince<'_>, after: HeldSince<'_>) {
@@ -201,7 +206,7 @@ impl GroupBatch {
         self.needs_scrub = true;
         self.records.remove(key, record.expires_at(), record.envelopes());
         self.index_unfinished(key, record.is_unfinished(), false);
-        self.index(key, RecordRow::Failed, record.has_failed(), false);
+        self.index_failed(key, failed_since(record), None);
         self.count_held(key, held_since(record), None);
         self.count(key, Waiting::ToFinish, suspended_since(record), None);
         self.index_kept(key, kept_since(record), None);
@@ -448,9 +453,13 @@ pub(super) type HeldFor<'a> = Option<(Waiting, (&'a EndpointName, LogTime))>;
 
 pub(super) fn held_since(record: &Record) -> HeldFor<'_> {
     (record.state() == RecordState::OutcomeUnknown).then(|| {
-        let waiting = if record.awaits_check() { Waiting::ForVerdict } else { Waiting::ForPerson };
+        let waiting = Waiting::of_held(record.is_broken_upload(), record.awaits_check());
         (waiting, (&record.endpoint, record.began_at().unwrap_or_default()))
     })
+}
+
+pub(super) fn failed_since(record: &Record) -> HeldSince<'_> {
+    record.has_failed().then(|| (&record.endpoint, record.began_at().unwrap_or_default()))
 }
 
 pub(super) fn suspended_since(record: &Record) -> HeldSince<'_> {

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use super::global_rows::{merged_held_since, merged_kept_since, merged_suspended_since};
-use super::group::{held_since, kept_since, require_parsed, suspended_since};
+use super::global_rows::{merged_failed_since, merged_held_since, merged_kept_since, merged_suspended_since};
+use super::group::{failed_since, held_since, kept_since, require_parsed, suspended_since};
 use super::{GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, RecordKey, TenantId};
 use crate::base::limits;
@@ -109,7 +109,7 @@ impl GroupStore {
     /// Counts the keys that wait, from their indexes. The group must not be written meanwhile.
     pub(crate) fn count_held(&self) -> Result<HeldKeys, StoreError> {
         let mut held = HeldKeys::default();
-        for index in [KeyedRows::Unfinished, KeyedRows::Kept] {
+        for index in [KeyedRows::Unfinished, KeyedRows::Kept, KeyedRows::Failed] {
             let mut page = self.indexed_keys(index, None, limits::SCAN_PAGE_ROWS)?;
             while let Some(last) = page.last() {
                 let mut counted = GroupBatch::default();
@@ -130,6 +130,8 @@ impl GroupStore {
         let mut count = |waiting, since| counted.count(key, waiting, None, since);
         if matches!(index, KeyedRows::Kept) {
             count(Waiting::ToRun, own.and_then(kept_since).or(merged.and_then(merged_kept_since)));
+        } else if matches!(index, KeyedRows::Failed) {
+            count(Waiting::AfterFailure, own.and_then(failed_since).or(merged.and_then(merged_failed_since)));
         } else {
             if let Some((waiting, since)) = own.and_then(held_since).or(merged.and_then(merged_held_since)) {
                 count(waiting, Some(since));

@@ -69,8 +69,8 @@ async fn nothing_is_released_by_its_log_time(place: &TestFolder, start: NodeComm
         charge(&gateway, number).await?;
     }
     ensure!(bank.arrived().len() == 3);
-    let counted = ctl(&node, &format!("key resolve-all shop --since 1h {RELEASE}"), 0)?;
-    ensure!(counted.contains("Resolved 3 of 3"), "{counted}");
+    let counted = ctl(&node, &format!("key resolve-all shop --since 1h {RELEASE}"), 1)?;
+    ensure!(counted.contains("3 held keys"), "{counted}");
     gateway.stop().await?;
     node.stop().await
 }

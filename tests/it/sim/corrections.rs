@@ -13,9 +13,9 @@ use super::orders::{expect_replayed, receipt, uuid};
 use super::regions::Regions;
 use super::registration::{REPLICATED, SHORT_LEASE_MS, run};
 use super::verdicts::resolve_during_outage;
-use crate::client;
 use crate::key_calls::{self, ReserveCall, TENANT, correct, look_up};
 use crate::metrics::Scraped;
+use crate::{client, policies};
 
 fn failure() -> api::Envelope {
     api::Envelope { status: 500, ..api::Envelope::default() }
@@ -81,6 +81,34 @@ fn a_verdict_on_a_key_in_doubt_is_corrected_when_its_region_is_back() -> anyhow:
         }
         let outcome = ReserveCall::new(&released, 2).outcome(regions.at(3)?).await?;
         ensure!(matches!(outcome, Outcome::Granted(_)), "{outcome:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_broken_upload_is_held_in_every_region_until_it_expires() -> anyhow::Result<()> {
+    const RETENTION: Duration = Duration::from_secs(20);
+    run(&critical()?, async |regions| {
+        let (world, keys, eu) = (&regions.world, [uuid(), uuid()], regions.at(1)?);
+        let policy = "[policy.files]\nendpoints = ['files']\nseverity = 'high'\nretention = '20s'\nlease = '3s'\n";
+        policies::apply(world.api(1)?, 0, policy).await?;
+        sleep(REPLICATED).await;
+        for (key, cause) in keys.iter().zip(["upload", "disconnect"]) {
+            let grant = ReserveCall::new(key, 1).endpoint("files").once().granted(eu).await?;
+            let (tenant, key, cause) = (TENANT.to_owned(), key.clone(), cause.to_owned());
+            let extend = api::ExtendRequest { tenant, key, token: grant.token, lease_ms: SHORT_LEASE_MS, cause };
+            ensure!(eu.extend(extend).await.is_ok());
+        }
+        sleep(Duration::from_millis(SHORT_LEASE_MS.into()) + REPLICATED).await;
+        regions.move_home(1, "eu", 2).await?;
+        let retry = ReserveCall::new(&keys[0], 2).endpoint("files").once().outcome(regions.at(2)?).await?;
+        ensure!(matches!(retry, Outcome::OutcomeUnknown(_)), "{retry:?}");
+        let filter = api::ListKeysRequest { endpoint: "files".to_owned(), ..Default::default() };
+        ensure!(listed(&regions, 3, filter.clone()).await?.len() == 2);
+        sleep(2 * RETENTION).await;
+        for node in 1..=3 {
+            ensure!(listed(&regions, node, filter.clone()).await? == keys[1..], "node {node}");
+        }
         Ok(())
     })
 }

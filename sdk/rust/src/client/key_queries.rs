@@ -116,7 +116,7 @@ impl Client {
     pub async fn list_keys(&self, list: ListKeys) -> Result<KeyPage, Error> {
         let ListKeys(request) = &list;
         let method = |channel, _| async move { QueriesClient::new(channel).list_keys(request.clone()).await };
-        let v1::ListKeysResponse { keys, next } = self.request(Reach::OwnRegion, Duration::ZERO, method).await?;
+        let v1::ListKeysResponse { keys, next, .. } = self.request(Reach::OwnRegion, Duration::ZERO, method).await?;
         Ok(KeyPage { keys: keys.into_iter().map(KeySummary::from_message).collect(), next: non_empty(next) })
     }
 

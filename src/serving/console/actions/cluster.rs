@@ -52,7 +52,7 @@ pub(super) fn move_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         confirmation: None,
         button: "Move it",
         command: format!("holdfast ctl home move {home} --to REGION --reason TEXT"),
-        keys: Vec::new(),
+        ..Form::default()
     })
 }
 

@@ -43,7 +43,7 @@ pub(super) fn form(visit: &Visit<'_>) -> Form {
         confirmation: Some("erase"),
         button: "Erase it",
         command: format!("holdfast ctl data erase {} {selection} --reason TEXT", shell_word(tenant)),
-        keys: Vec::new(),
+        ..Form::default()
     }
 }
 

@@ -20,7 +20,7 @@ use super::visit::{Visit, link};
 use super::widgets::{Level, notice};
 use crate::base::limits;
 use crate::rules::cluster_config::audit::AuditAction;
-use crate::serving::api::bulk_verdict::SelectedKey;
+use crate::serving::api::bulk_verdict::Selection;
 use crate::serving::api::error::ApiError;
 use crate::serving::api::{config, decode};
 
@@ -69,7 +69,7 @@ struct Form {
     button: &'static str,
     command: String,
     /// The keys that a verdict on many is about.
-    keys: Vec<SelectedKey>,
+    keys: Selection,
 }
 
 /// The operator who signs an action.
@@ -153,7 +153,7 @@ impl Action {
         }
     }
 
-    async fn run(self, visit: &Visit<'_>, signer: Signer, keys: Vec<SelectedKey>) -> Result<Done, Refusal> {
+    async fn run(self, visit: &Visit<'_>, signer: Signer, keys: Selection) -> Result<Done, Refusal> {
         match self {
             Self::Resolve => resolve::run(visit, signer).await,
             Self::ResolveAll => resolve_all::run(visit, signer, keys),

@@ -10,7 +10,7 @@ use http::StatusCode;
 use maud::{Html, html};
 
 use super::{Done, Form, Signer, invalid, resolve};
-use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, SelectedKey, Subject};
+use crate::serving::api::bulk_verdict::{self, CallFailure, KeyCalls, Progress, Selection, Subject};
 use crate::serving::api::config::default_deadline;
 use crate::serving::api::error::ApiError;
 use crate::serving::api::grpc::Services;
@@ -20,6 +20,9 @@ use crate::serving::console::pages::key_list;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Number, Text};
 use crate::serving::console::widgets::{Level, count, facts, key_link, name, notice, sentence, table, time, user};
+
+/// Begins the state of a form that has not counted all keys. The store's time of its count follows.
+const AS_OF: &str = "as-of-";
 
 /// The running or the last run on this node.
 #[derive(Default)]
@@ -41,7 +44,8 @@ pub(super) async fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         [false, true] => (Subject::WithFailures, " --with-failures"),
         [false, false] => (Subject::Held, ""),
     };
-    let selection = bulk_verdict::select(&visit.console.services, &filter, subject, |_| ()).await;
+    let as_of_unix_ms = visit.params.get("seen").strip_prefix(AS_OF).and_then(|unix_ms| unix_ms.parse().ok());
+    let selection = bulk_verdict::select(&visit.console.services, &filter, (subject, as_of_unix_ms), |_| ()).await;
     let selection = selection.map_err(|failure| match failure {
         CallFailure::Later(why) => Refusal::new(StatusCode::SERVICE_UNAVAILABLE, sentence(&why)),
         CallFailure::OfKey(why) | CallFailure::Fatal(why) => invalid(sentence(&why)),
@@ -64,7 +68,7 @@ pub(super) async fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         title: "Resolve all that match".to_owned(),
         explanation,
         subject: &["tenant", "endpoint", "cause", "since", "until", "with_failures", "sagas"],
-        seen: seen.finish().to_string(),
+        seen: selection.as_of_unix_ms.map_or_else(|| seen.finish().to_string(), |unix_ms| format!("{AS_OF}{unix_ms}")),
         fields: resolve::verdict_fields(visit, selection.keys.len(), endpoints, None),
         confirmation: Some("resolve"),
         button: "Resolve",
@@ -72,13 +76,13 @@ pub(super) async fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
             "holdfast ctl key resolve-all {}{flag} (--not-executed | --executed-status STATUS) --reason TEXT",
             key_list::filter_flags(visit)
         ),
-        keys: selection.keys,
+        keys: selection,
     })
 }
 
 /// Starts the run.
-pub(super) fn run(visit: &Visit<'_>, signer: Signer, keys: Vec<SelectedKey>) -> Result<Done, Refusal> {
-    if keys.is_empty() {
+pub(super) fn run(visit: &Visit<'_>, signer: Signer, selection: Selection) -> Result<Done, Refusal> {
+    if selection.keys.is_empty() {
         return Err(invalid("Nothing was done: no key matches."));
     }
     let (console, v1::Signature { actor, reason }) = (visit.console, signer.signature);
@@ -88,11 +92,11 @@ pub(super) fn run(visit: &Visit<'_>, signer: Signer, keys: Vec<SelectedKey>) -> 
     if last.as_ref().is_some_and(|run| !bulk_verdict::lock(&run.progress).is_over()) {
         return Err(invalid("Nothing was done: this node is still resolving other keys. To do shows how far it is."));
     }
-    let progress = Mutex::new(Progress { total: keys.len() as u64, ..Progress::default() });
+    let progress = Mutex::new(Progress::of(&selection));
     let (sent, services) = (sent(visit), console.services.clone());
     let run = Arc::new(Run { sent, began_at_unix_ms: visit.now_unix_ms, template, progress });
     let shared = Arc::clone(&run);
-    let work = async move { bulk_verdict::apply(&services, &shared.template, keys, &shared.progress).await };
+    let work = async move { bulk_verdict::apply(&services, &shared.template, selection, &shared.progress).await };
     console.pages.try_send(work.boxed()).map_err(|_| Refusal::busy())?;
     *last = Some(run);
     Ok(started())
@@ -135,6 +139,7 @@ impl LastRun {
         let rows = progress.examples.iter().map(|(key, why)| [key_link(&request.tenant, key), user(&sentence(why))]);
         html! {
             (notice(level, html! { (time(run.began_at_unix_ms)) ": " (progress.summary()) (end) " The verdict is by " (user(&request.actor)) ": " (user(&request.reason)) }))
+            @for note in &progress.notes { p.hint { (note) } }
             @if progress.left > 0 { (table([Text("Unchanged key"), Text("Why")], rows, "")) }
         }
     }

@@ -45,7 +45,7 @@ fn each_fault_has_its_finding() {
     for (number, (plant, expected)) in cases.iter().enumerate() {
         let mut sample = healthy();
         plant(&mut sample);
-        let found = findings(&sample, &[], &[]);
+        let found = findings(&sample, &[]);
         assert!(found.iter().map(|finding| finding.kind).eq(*expected), "case {number}: {found:?}");
     }
 }

@@ -7,7 +7,7 @@ use maud::{Html, html};
 use super::selection_value;
 use crate::base::humanize::{self, shell_word};
 use crate::base::limits;
-use crate::serving::api::queries::{self, LISTED_STATES, in_listed_state};
+use crate::serving::api::queries::{self, LISTED_STATES, lists_of_state};
 use crate::serving::console::layout::Refusal;
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Number, Optional, Text};
@@ -31,7 +31,7 @@ pub(super) fn filters(visit: &Visit<'_>) -> Html {
             "State"
             select name="state" {
                 option value="" { "any" }
-                @for state in LISTED_STATES { option value=(state) selected[state == visit.params.get("state")] { (state.replace('_', " ")) @if state == "outcome_unknown" { " (held)" } } }
+                @for state in LISTED_STATES { option value=(state) selected[state == visit.params.get("state")] { (state.replace('_', " ")) @if state == "outcome_unknown" { " (held)" } @else if state == "unresolved" { " (held or failed)" } } }
             }
         }
         @for (field, label, example) in FILTERS {
@@ -85,12 +85,11 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
     if !wanted.is_empty() && !LISTED_STATES.contains(&wanted) {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "There is no such state. Choose one from the list."));
     }
-    let limit = u32::try_from(limits::CONSOLE_ROWS).ok();
-    let request = in_listed_state(v1::ListKeysRequest { after: after.to_owned(), limit, ..filter(visit)? }, wanted);
-    let may_resolve = visit.may_act() && ["outcome_unknown", "failed", "unfinished"].contains(&wanted);
+    let filter = filter(visit)?;
+    let may_resolve = visit.may_act() && ["unresolved", "outcome_unknown", "failed", "unfinished"].contains(&wanted);
     // A response fits the keys of one endpoint only.
-    let may_select = may_resolve && !request.endpoint.is_empty();
-    let page = queries::list_keys(&visit.console.services.router, request).await?;
+    let may_select = may_resolve && !filter.endpoint.is_empty();
+    let page = page_of(visit, lists_of_state(&filter, wanted), after).await?;
     let rows = page.keys.iter().map(|key| {
         let value = selection_value(&fencing(key.fencing), key.revision, tenant, &key.key);
         [
@@ -113,7 +112,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
         Optional("Action"),
     ];
     let if_empty = if page.next.is_empty() { "No key matches." } else { "None so far. The next page reads on." };
-    let failures = (wanted == "failed").then_some(("with_failures", "yes"));
+    let failures = ["unresolved", "failed"].contains(&wanted).then_some(("with_failures", "yes"));
     let sagas = (wanted == "unfinished").then_some(("sagas", "yes"));
     let all = Vec::from_iter([("tenant", tenant)].into_iter().chain(given_filters(visit)).chain(failures).chain(sagas));
     Ok(html! {
@@ -132,6 +131,31 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Html, Refusa
             @if !page.next.is_empty() { a href=(visit.link_with("after", &page.next)) { "Next" } }
         }
     })
+}
+
+/// A page of lists that follow each other. Its cursor has a `~` for each list that has ended.
+async fn page_of(
+    visit: &Visit<'_>,
+    lists: Vec<v1::ListKeysRequest>,
+    cursor: &str,
+) -> Result<v1::ListKeysResponse, Refusal> {
+    let mut after = cursor.trim_start_matches('~');
+    let mut page = v1::ListKeysResponse::default();
+    for (ended, list) in lists.into_iter().enumerate().skip(cursor.len() - after.len()) {
+        let room = u32::try_from(limits::CONSOLE_ROWS - page.keys.len()).unwrap_or_default();
+        if room == 0 {
+            page.next = "~".repeat(ended);
+            break;
+        }
+        let request = v1::ListKeysRequest { after: std::mem::take(&mut after).to_owned(), limit: Some(room), ..list };
+        let part = queries::list_keys(&visit.console.services.router, request).await?;
+        page.keys.extend(part.keys);
+        if !part.next.is_empty() {
+            page.next = "~".repeat(ended) + &part.next;
+            break;
+        }
+    }
+    Ok(page)
 }
 
 /// The tenants to choose from.

@@ -13,7 +13,7 @@ use crate::base::ids::key_in_scope;
 use crate::rules::policy::response_filter::WITHHELD;
 use crate::serving::api::decode;
 use crate::serving::api::error::ApiError;
-use crate::serving::api::queries::UNDATED;
+use crate::serving::api::queries::{UNDATED, check_note};
 use crate::serving::console::layout::{Page, Refusal};
 use crate::serving::console::sampler::PEER_TIMEOUT;
 use crate::serving::console::visit::{Visit, link};
@@ -96,6 +96,9 @@ pub(in crate::serving::console) fn meaning(record: &v1::Record) -> &'static str 
     if record.state() == v1::KeyState::Held && !record.cause.is_empty() {
         return "The attempt has ended without an outcome, but its work may go on. It can be resolved when its lease has ended.";
     }
+    if record.state() == v1::KeyState::OutcomeUnknown && record.expires_at_unix_ms > 0 {
+        return "It may have run in part. Retries are refused until it is resolved or expires.";
+    }
     let Some(envelope) = &record.envelope else { return key_state(record.state()).1 };
     let header =
         |name: &str| envelope.headers.iter().find(|header| header.name == name).map(|header| &header.value[..]);
@@ -138,7 +141,7 @@ fn event_name(record: &v1::Record, place: usize, event: &v1::Event) -> String {
         Some("resolved") => ", and replaced below",
         Some(_) => "",
         None if record.state() == v1::KeyState::Completed => ": it ran",
-        None if record.state() == v1::KeyState::Released => ": it did not run",
+        None if [v1::KeyState::Released, v1::KeyState::Lapsed].contains(&record.state()) => ": it did not run",
         None => "",
     };
     format!("{word}{verdict}")
@@ -171,6 +174,7 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
     let verdict = html! {
         p.verdict {
             (state_badge(record.state(), has_failed(record))) " " (meaning(record))
+            @if let Some(note) = check_note(record) { " " (note) }
             @if record.checkpoint.is_some() && record.envelope.is_none() {
                 " Steps up to its checkpoint may have run."
             }
@@ -187,6 +191,7 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
             html! { (moment(record.began_at_unix_ms)) @if !record.dated && !record.cause.is_empty() { div.hint { (UNDATED) } } },
         ),
         ("Cause", html! { @if !record.cause.is_empty() { (user(&record.cause)) (explained(&record.cause)) } }),
+        ("Check", html! { @if !record.check.is_empty() { (user(&record.check)) } }),
         (
             "Other caller",
             html! { @if !record.other_caller.is_empty() { "A request was refused: " (user(&record.other_caller)) "." } },
@@ -268,6 +273,7 @@ fn explained(cause: &str) -> &'static str {
     match cause.split(' ').next().unwrap_or_default() {
         "silence" => ": nothing was reported. The service or its gateway has crashed, or could not reach the store.",
         "disconnect" => ": the connection broke while the service had the request.",
+        "upload" => ": the caller has broken off its request. The service may have used the first part.",
         "timeout" => ": the service did not answer in time.",
         _ => "",
     }

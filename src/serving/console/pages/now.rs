@@ -17,7 +17,7 @@ const MAX_VALUES: usize = 120;
 pub(super) fn page(visit: &Visit<'_>) -> Page {
     let sample = &visit.sample;
     let keys = visit.region.key_queries();
-    let found = findings(sample, &keys.held(), &keys.findings(visit.now_unix_ms));
+    let found = findings(sample, &keys.findings(visit.now_unix_ms));
     let silent = sample.nodes.iter().filter(|node| !node.is_down() && node.report().is_none());
     let mut unknown: Vec<String> = silent.map(|node| format!("the state of node {}", node.node.node_id)).collect();
     unknown.extend(sample.conflicts.is_none().then(|| "the conflicts".to_owned()));

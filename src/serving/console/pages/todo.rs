@@ -4,7 +4,7 @@ use holdfast_client::proto::v1;
 use maud::{Html, html};
 
 use crate::base::{humanize, limits};
-use crate::rules::reservation::held::HeldEndpoint;
+use crate::rules::reservation::held::{self, HeldEndpoint};
 use crate::serving::api::conflicts;
 use crate::serving::console::layout::{Page, Refusal};
 use crate::serving::console::visit::{Visit, link};
@@ -14,7 +14,7 @@ use crate::serving::console::widgets::{
 };
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
-    let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
+    let mut command = "holdfast ctl key list TENANT --state unresolved".to_owned();
     let doubt = super::doubt::section(visit).await;
     let mut body = html! { (doubt) (unknown_outcomes(visit)) (kept_events(visit)) (unfinished_sagas(visit)) };
     if !visit.region.is_single_region() {
@@ -43,23 +43,34 @@ fn since(visit: &Visit<'_>, unix_ms: u64) -> Html {
     html! { @if age_ms < 120_000 { "just now" } @else { (duration(age_ms)) " ago" } div.hint { (time(unix_ms)) } }
 }
 
-/// The held keys of each endpoint, from counts that the node keeps as it applies them.
+/// The held keys and stored failures of each endpoint, from counts that the node keeps as it applies them.
 fn unknown_outcomes(visit: &Visit<'_>) -> Html {
-    let held = visit.region.key_queries().held();
-    let total: u64 = held.iter().map(|one| one.keys).sum();
-    let (shown, pager) = visit.window("from", &held);
-    let rows = shown.iter().map(|one| endpoint_row(visit, one, "outcome_unknown"));
+    let keys = visit.region.key_queries();
+    let (unknown, left_to_checks) = (keys.unknown_outcomes(), keys.left_to_checks());
+    let endpoints = unknown.endpoints();
+    let total = held::total(&endpoints);
+    let (shown, pager) = visit.window("from", &endpoints);
+    let rows = shown.iter().map(|one| {
+        let failures = unknown.failures.iter().find(|of| (&of.tenant, &of.endpoint) == (&one.tenant, &one.endpoint));
+        let failures = failures.map_or(0, |of| of.keys);
+        let [endpoint, _, oldest, action] = endpoint_row(visit, one, "unresolved");
+        [endpoint, count(one.keys - failures), count(failures), oldest, action]
+    });
+    let columns =
+        [Text("Endpoint"), Number("Held keys"), Number("Stored failures"), Text("Oldest request"), Text("Action")];
+    let level = if unknown.held.is_empty() { Level::Warning } else { Level::Urgent };
     html! {
-        h2 { "Unknown outcomes" @if total > 0 { " " (badge(Level::Urgent, humanize::count(total))) } }
+        h2 { "Unknown outcomes" @if total > 0 { " " (badge(level, humanize::count(total))) } }
         (visit.console.last_run.report())
         @if total > 0 {
             p.hint {
-                "The service did not report whether these requests ran. Their retries are refused until they are resolved. "
+                "These requests may or may not have run. Their retries do not run until they are resolved. "
                 (runbook_link("unknown-outcomes", "Runbook"))
             }
         }
-        (table([Text("Endpoint"), Number("Held keys"), Text("Oldest request"), Text("Action")], rows, "No outcome is unknown."))
+        (table(columns, rows, if left_to_checks > 0 { "No key waits for a person." } else { "No outcome is unknown." }))
         (pager)
+        @if left_to_checks > 0 { p.hint { "Checks are being asked about " (humanize::counted(left_to_checks, "held key")) "." } }
     }
 }
 

@@ -90,7 +90,7 @@ fn list_keys(world: &mut World, request: v1::ListKeysRequest) -> Result<v1::List
     let keys = read.into_iter().map(summary).filter(|key| !request.unfinished || key.state() == v1::KeyState::Lapsed);
     let keys = keys.collect();
     world.queries.lists.push(request);
-    Ok(v1::ListKeysResponse { keys, next })
+    Ok(v1::ListKeysResponse { keys, next, ..Default::default() })
 }
 
 fn watch_keys(world: &mut World, request: v1::WatchKeysRequest) -> Result<v1::WatchKeysResponse, Status> {
