@@ -3,8 +3,13 @@
 import http from 'node:http';
 
 let executed = 0;
+let isStopping = false;
 
 const server = http.createServer((request, response) => {
+  if (request.url === '/healthz') {
+    response.writeHead(isStopping ? 503 : 200).end();
+    return;
+  }
   if (request.url === '/refuses-uploads') {
     // It does not read the body: the connection is closed while the client still sends it.
     response.writeHead(413, { 'Content-Type': 'text/plain', Connection: 'close' });
@@ -20,4 +25,10 @@ const server = http.createServer((request, response) => {
   });
 });
 
-server.listen(0, '127.0.0.1', () => console.log(server.address().port));
+// The second signal stands for the end of the pause that a real service makes.
+process.on('SIGTERM', () => {
+  if (isStopping) server.close();
+  isStopping = true;
+});
+
+server.listen(Number(process.argv[2] ?? 0), '127.0.0.1', () => console.log(server.address().port));

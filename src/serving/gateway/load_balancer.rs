@@ -80,13 +80,27 @@ impl LoadBalancer {
 
     /// Picks the next address: preferably one that is available and untried, else an untried one, else any.
     pub(super) fn pick(&self, tried: &[usize], now: Monotonic) -> usize {
+        self.pick_among(tried, now, |_| true).unwrap_or_default()
+    }
+
+    /// The same without the addresses that fail their health check. `None` if all do.
+    pub(super) fn pick_healthy(&self, tried: &[usize], now: Monotonic) -> Option<usize> {
+        self.pick_among(tried, now, |at| !self.health_of(*at).check_failed)
+    }
+
+    /// Whether every address has failed its last health check.
+    pub(super) fn is_unhealthy(&self) -> bool {
+        (0..self.addresses.len()).all(|at| self.health_of(at).check_failed)
+    }
+
+    fn pick_among(&self, tried: &[usize], now: Monotonic, is_allowed: impl Fn(&usize) -> bool) -> Option<usize> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let count = self.addresses.len().max(1);
-        let order: Vec<usize> = (0..count).map(|step| first.wrapping_add(step) % count).collect();
+        let order: Vec<usize> = (0..count).map(|step| first.wrapping_add(step) % count).filter(is_allowed).collect();
         let untried = |at: &usize| !tried.contains(at);
         let serves = |at: &usize| self.health_of(*at).is_available(now);
         let best = order.iter().copied().find(|at| untried(at) && serves(at));
-        best.or_else(|| order.iter().copied().find(untried)).or_else(|| order.first().copied()).unwrap_or_default()
+        best.or_else(|| order.iter().copied().find(untried)).or_else(|| order.first().copied())
     }
 
     /// Returns the URI of a path at an address.
@@ -200,6 +214,17 @@ mod tests {
         assert!((0..4).all(|_| two.pick(&[], at(0)) == 0));
         let listed = two.availability(at(0));
         assert_eq!(listed, [("127.0.0.1:9000".to_owned(), true), ("127.0.0.1:9001".to_owned(), false)]);
+    }
+
+    #[test]
+    fn a_second_try_of_a_protected_request_avoids_an_unhealthy_address() {
+        let two = addresses(2);
+        two.record_check(0, false);
+        two.record_connect_failure(1, at(0));
+        assert_eq!([two.pick_healthy(&[], at(0)), two.pick_healthy(&[1], at(0))], [Some(1); 2]);
+        assert!(!two.is_unhealthy());
+        two.record_check(1, false);
+        assert!(two.is_unhealthy() && two.pick_healthy(&[], at(0)).is_none());
     }
 
     #[test]

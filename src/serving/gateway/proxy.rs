@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use holdfast_client::http::{Disposition, Interruption, ProblemContext, Refusal, Rules, TriedBefore, grpc};
+use holdfast_client::http::{Disposition, Interruption, ProblemContext, Refusal, Rules, Stage, TriedBefore, grpc};
 use holdfast_client::layer::{Execution, LateResponse, LayerBody, UpstreamRetries};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER};
 use http::request::Parts;
@@ -32,6 +32,7 @@ use super::upstream_client::{
 use super::{deadline, disposition_header, execution_headers};
 use crate::base::clock::monotonic;
 use crate::base::telemetry::metrics;
+use crate::rules::ending::proxy_status;
 
 /// Time limit for buffering a request that may be sent again; the same as the layer's limit for a request that it
 /// compares.
@@ -86,6 +87,10 @@ struct NoResponse {
     fate: Disposition,
     /// The late response, if it may still arrive, and whether an earlier try may have been executed.
     late_response: Option<(PendingResponse, bool)>,
+    /// Nothing was sent, because every address fails its health check.
+    is_unhealthy: bool,
+    /// The client's body has broken off.
+    is_client_failure: bool,
 }
 
 impl Proxy {
@@ -149,11 +154,15 @@ impl Proxy {
         };
         match outgoing.send_with_retries(route.client(&self.upstreams)).await {
             Ok((response, tried_before)) => context.client_response(response, tried_before, place),
-            Err(NoResponse { refusal, fate, late_response: coming }) => {
+            Err(NoResponse { is_unhealthy: true, .. }) if !is_grpc => unhealthy_response(&settings.pages),
+            Err(NoResponse { refusal, fate, late_response: coming, is_client_failure, .. }) => {
                 let mut response = refusal_response(&refusal, &settings.pages, is_grpc, fate);
                 response.extensions_mut().insert(route.grace());
-                let interruption = if coming.is_some() { Interruption::Timeout } else { Interruption::Disconnect };
-                response.extensions_mut().insert(interruption);
+                // The layer reports a broken upload by itself.
+                if !is_client_failure {
+                    let interruption = if coming.is_some() { Interruption::Timeout } else { Interruption::Disconnect };
+                    response.extensions_mut().insert(interruption);
+                }
                 // A late response is recorded for retries, which need a key.
                 if let Some((coming, tried_before)) = coming.filter(|_| is_protected) {
                     let context = Arc::clone(&context);
@@ -225,7 +234,10 @@ impl RequestContext {
         let (mut parts, body) = response.into_parts();
         let Defects(defects) = parts.extensions.remove().unwrap_or_default();
         self.report_defects(&defects);
-        let chosen = disposition_header::read(&parts.headers, &self.route.name);
+        let chosen = disposition_header::read(&parts.headers, &self.route.name).or_else(|| {
+            let lines = parts.headers.get_all("proxy-status").iter().map(HeaderValue::as_bytes);
+            proxy_status::is_unsent(parts.status.as_u16(), lines).then_some(Disposition::Released)
+        });
         header_filter::remove_hop_by_hop(&mut parts.headers);
         // The version belongs to one connection (RFC 9110 section 2.5); the server sets that of the client's
         // connection.
@@ -275,7 +287,9 @@ impl UpstreamRequest {
             if self.execution.as_ref().is_some_and(|execution| execution.remaining().is_zero()) {
                 return Err(self.no_response(TryFailure::Unsent, sent, limit));
             }
-            let at = route.load_balancer.pick(&tried, monotonic());
+            let Some(at) = self.next_address(&tried) else {
+                return Err(NoResponse { is_unhealthy: !sent, ..self.no_response(TryFailure::Unsent, sent, limit) });
+            };
             tried.push(at);
             let timer = Arc::default();
             let request = Request::from_parts(self.head.clone(), self.body.for_try(&timer, self.keep_budget.as_ref()));
@@ -346,10 +360,24 @@ impl UpstreamRequest {
                         metrics::count_retry_budget_exhausted(&route.name);
                     }
                     let answer = answer.map(|answer| (answer, sent_before));
-                    return answer.ok_or_else(|| self.no_response(failed, sent, limit));
+                    // An earlier try may have delivered the whole request.
+                    let is_client_failure = is_client_failure && !sent_before;
+                    return answer
+                        .ok_or_else(|| NoResponse { is_client_failure, ..self.no_response(failed, sent, limit) });
                 }
             }
         }
+    }
+
+    /// A protected request never goes to an address that fails its health check, because a failure there would be final.
+    /// Any other request has no key to lose, so a wrong check does not stop it.
+    fn next_address(&self, tried: &[usize]) -> Option<usize> {
+        let (addresses, now) = (&self.context.route.load_balancer, monotonic());
+        if self.execution.is_none() {
+            return Some(addresses.pick(tried, now));
+        }
+        let is_observed = || self.context.rules().stage() <= Stage::Observe;
+        addresses.pick_healthy(tried, now).or_else(|| is_observed().then(|| addresses.pick(tried, now)))
     }
 
     /// Resolves when the lease expires; never for an unprotected request.
@@ -395,7 +423,7 @@ impl UpstreamRequest {
                 (Refusal::UpstreamBroken, Disposition::Lapses)
             }
         };
-        NoResponse { refusal, fate, late_response: None }
+        NoResponse { refusal, fate, late_response: None, is_unhealthy: false, is_client_failure: false }
     }
 }
 
@@ -425,6 +453,21 @@ pub(super) fn refusal_response(refusal: &Refusal, pages: &str, is_grpc: bool, fa
     response.extensions_mut().insert(fate);
     response.extensions_mut().insert(GatewayErrorCode(refusal.code()));
     response
+}
+
+/// The refusal for an upstream whose addresses all fail their health check. It keeps the code `upstream-unreachable`, which
+/// clients know as "not executed".
+fn unhealthy_response(pages: &str) -> Response<AnyBody> {
+    let (refusal, rules) = (Refusal::UpstreamUnreachable { retry_after_ms: RETRY_AFTER_MS }, Rules::default());
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let problem = refusal.http_response(&ProblemContext { rules: &rules, epoch: None, pages }).body;
+    let mut problem: serde_json::Map<_, _> = serde_json::from_slice(&problem).unwrap_or_default();
+    let detail =
+        "the service behind this gateway fails its health check. The request was not executed: retry with the same key";
+    problem.extend([("status".to_owned(), status.as_u16().into()), ("detail".to_owned(), detail.into())]);
+    let mut response = refusal_response(&refusal, pages, false, Disposition::Released);
+    *response.status_mut() = status;
+    response.map(|_| body::full(serde_json::Value::from(problem).to_string().into()))
 }
 
 /// Response extension: the error code of a response that the gateway created.

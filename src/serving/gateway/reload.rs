@@ -26,6 +26,8 @@ use crate::base::{files, limits};
 
 /// Time limit for fetching the policies from a node, including the connection.
 const POLICIES_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest pause between health checks while a route has no healthy address, so that refusals end soon after a restart.
+const RECOVERY_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum size of the response with all policy files, including space for their names.
 const MAX_POLICIES_BYTES: usize = 2 * limits::MAX_POLICY_FILE_BYTES;
 /// How often the settings file is checked for changes.
@@ -146,7 +148,9 @@ pub(super) async fn check_upstreams(upstreams: UpstreamClient, views: Arc<Curren
         let view = views.snapshot();
         let checked = view.table.routes().iter().filter(|route| route.settings.health_path.is_some());
         futures_util::future::join_all(checked.map(|route| check_route(route.client(&upstreams), route))).await;
-        tokio::time::sleep(view.settings.health_every.duration()).await;
+        let period = view.settings.health_every.duration();
+        let is_refusing = view.table.routes().iter().any(|route| route.load_balancer.is_unhealthy());
+        tokio::time::sleep(if is_refusing { period.min(RECOVERY_CHECK_PERIOD) } else { period }).await;
     }
 }
 
@@ -163,7 +167,17 @@ async fn check_route(upstreams: &UpstreamClient, route: &Route) {
         let status = response.and_then(Result::ok).map(|response| response.status());
         route.load_balancer.record_check(at, status.as_ref().is_some_and(StatusCode::is_success));
     };
+    let was_unhealthy = route.load_balancer.is_unhealthy();
     futures_util::future::join_all((0..addresses.len()).map(check)).await;
+    match (was_unhealthy, route.load_balancer.is_unhealthy()) {
+        (false, true) => tracing::warn!(
+            route = route.name,
+            health_path = path.as_str(),
+            "every address of an upstream fails its health check: protected requests get 503"
+        ),
+        (true, false) => tracing::info!(route = route.name, "an upstream passes its health check again"),
+        (false, false) | (true, true) => {}
+    }
 }
 
 /// Reads and parses a settings file.

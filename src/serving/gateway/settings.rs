@@ -175,7 +175,7 @@ pub struct RouteSettings {
     #[serde(default = "max_in_flight")]
     pub max_in_flight: usize,
 
-    /// Path of the health check: a healthy address responds with 2xx. No checks if omitted
+    /// Path of the health check: a healthy address responds with 2xx. While none does, protected requests get 503. No checks if omitted
     pub health_path: Option<String>,
 
     /// Whether the upstream executes a request only once, however often it is sent. Requests are then sent again after

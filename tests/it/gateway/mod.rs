@@ -26,9 +26,11 @@
 //! * `fingerprints`: which requests are the same, for the gateway and the tower layer
 //! * `secured_store`: a store that requires TLS and a token
 //! * `services`: services written with Node.js, Flask and grpcio
+//! * `settled_keys`: held keys that the check of their endpoint settles
 //! * `shared_connections`: payments beside streams of other callers, over HTTP/2
 //! * `slow_clients`: clients that read slowly
 //! * `tls`: TLS from clients and to upstreams
+//! * `unsent`: unhealthy upstreams, proxies that cannot connect, and broken uploads
 //! * `upstream`: an upstream that counts its effects
 
 mod blocked_log;
@@ -62,8 +64,10 @@ mod released_data;
 mod secured_store;
 mod services;
 mod shared_connections;
+mod settled_keys;
 mod slow_clients;
 mod tls;
+mod unsent;
 mod upstream;
 
 use std::net::SocketAddr;

@@ -1,6 +1,7 @@
-//! Services with common frameworks behind the gateway: the HTTP server of Node.js, Flask with gunicorn, and gRPC for
-//! Python.
+//! Services with common frameworks behind the gateway: the HTTP server of Node.js, Flask with gunicorn, gRPC for
+//! Python, and nginx.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -9,14 +10,16 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::file;
 use super::process::Gateway;
+use super::upstream::{Behaviour, ReceivedRequest, Upstream, answer};
+use super::{code, file};
 use crate::foreign::{self, python};
-use crate::harness::{START_DEADLINE, TestFolder, until};
+use crate::harness::{self, START_DEADLINE, TestFolder, until};
 use crate::http::{self, DEADLINE, HttpResponse};
 use crate::soak;
 
@@ -134,6 +137,85 @@ async fn a_connection_is_used_again_only_while_the_service_keeps_it() -> anyhow:
     // The idle timeout of gunicorn.
     tokio::time::sleep(Duration::from_secs(2)).await;
     ensure!(from("c").await? != first, "the service may be closing it");
+    gateway.stop().await
+}
+
+/// At `server.close()`, Node.js resets the connections whose request it has not read yet, and a crash can look the same. So the
+/// service fails its health check first, as the guide says. One caller for each connection keeps requests on their way.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarts_of_a_service_that_fails_its_health_check_first_hold_no_key() -> anyhow::Result<()> {
+    let (place, address) = (TestFolder::new()?, harness::free_address()?);
+    let start = async || {
+        let mut command = Command::new("node");
+        command.arg(foreign::file("service.mjs")).arg(address.port().to_string());
+        Service::start(&place, command, "").await
+    };
+    let mut service = start().await?;
+    let settings = "health_every = '20ms'\n".to_owned() + &file(address, "health_path = '/healthz'");
+    let gateway = Gateway::configured(&place, &settings, &[]).await?;
+    let (executed, refused, is_over) = (Cell::new(0), Cell::new(0), Cell::new(false));
+    let call = async |caller: u32| {
+        for key in (0..).take_while(|_| !is_over.get()).map(|number: u32| format!("{caller}-{number}")) {
+            let answer = gateway.charge(&key, "{}").await?;
+            ensure!(answer.status == 201 || code(&answer) == "upstream-unreachable", "{answer:?}");
+            if answer.status == 201 { &executed } else { &refused }.update(|count| count + 1);
+        }
+        Ok(())
+    };
+    let restart = async {
+        for _ in 0..5 {
+            let before = executed.get();
+            until("it serves", DEADLINE, async || Ok((executed.get() > before + 20).then_some(()))).await?;
+            let before = refused.get();
+            kill_process(Pid::from_child(&service.child), Signal::TERM)?;
+            until("it is avoided", DEADLINE, async || Ok((refused.get() > before + 20).then_some(()))).await?;
+            kill_process(Pid::from_child(&service.child), Signal::TERM)?;
+            until("it has ended", DEADLINE, async || Ok(service.child.try_wait()?)).await?;
+            service = start().await?;
+        }
+        is_over.set(true);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(restart, futures_util::future::try_join_all((0..4).map(call)))?;
+    gateway.stop().await
+}
+
+/// Starts nginx with the lines of the guide, in front of `service`.
+async fn nginx(place: &TestFolder, service: SocketAddr) -> anyhow::Result<Service> {
+    let guide = std::fs::read_to_string(std::path::Path::new(crate::REPOSITORY).join("docs/guides/gateway.md"))?;
+    let (lines, _) = guide.split_once("```nginx\n").and_then(|(_, rest)| rest.split_once("```")).context("no lines")?;
+    let address = harness::free_address()?;
+    let lines = lines.replace("127.0.0.1:9000", &address.to_string()).replace("127.0.0.1:9001", &service.to_string());
+    let settings =
+        format!("daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off;\n{lines}}}");
+    std::fs::write(place.root().join("nginx.conf"), settings)?;
+    let mut command = Command::new(if std::fs::exists("/usr/sbin/nginx")? { "/usr/sbin/nginx" } else { "nginx" });
+    command.args(["-e", "error.log", "-g", "error_log error.log;", "-c", "nginx.conf", "-p"]).arg(place.root());
+    let nginx = Service { child: command.spawn().context("cannot start nginx")?, address };
+    until("nginx listens", START_DEADLINE, async || Ok(TcpStream::connect(address).await.ok())).await?;
+    Ok(nginx)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn behind_nginx_a_retry_runs_only_if_the_service_was_not_reached() -> anyhow::Result<()> {
+    let (place, address) = (TestFolder::new()?, harness::free_address()?);
+    let nginx = nginx(&place, address).await?;
+    let gateway = Gateway::configured(&place, &file(nginx.address, ""), &[]).await?;
+    ensure!(gateway.charge("down", "").await?.status == 502);
+    let behave = |_, request: &ReceivedRequest| match request.header("idempotency-key") {
+        Some("crash") => Behaviour::AnswerAndClose(Vec::new()),
+        // The service has charged, and passes on the response of a provider.
+        Some("passed-on") => Behaviour::AnswerAndClose(answer("502 Down", &["proxy-status: p; error=dns_error"], "")),
+        _ => Behaviour::AnswerAndClose(answer("201 Created", &[], "")),
+    };
+    let service = Upstream::listen(TcpListener::bind(address).await?, behave)?;
+    for (key, statuses) in [("down", [201, 201]), ("crash", [502, 409]), ("passed-on", [502, 502])] {
+        for status in statuses {
+            let answer = gateway.charge(key, "").await?;
+            ensure!(answer.status == status, "{key}: {answer:?}");
+        }
+    }
+    ensure!(service.effects() == 3, "{:?}", service.arrived());
     gateway.stop().await
 }
 

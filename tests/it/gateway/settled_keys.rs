@@ -9,6 +9,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::{Value, json};
 use sha2::Sha256;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
@@ -165,6 +167,33 @@ async fn each_answer_settles_its_key_and_only_an_attempt_that_has_ended_leaves_n
     ensure!((shop.service.effects(), shop.check.effects()) == (8, 5));
     let audit = shop.ctl("audit --action resolve-key").await?;
     ensure!(audit.matches("/check").count() == 4 && !audit.contains("shop/a5"), "{audit}");
+    shop.gateway.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broken_upload_is_asked_about_and_stays_if_it_was_done_in_part() -> anyhow::Result<()> {
+    let shop = Shop::start("shop").await?;
+    for (key, verdict, note, paging) in [
+        ("a1", NOT_EXECUTED, "has answered that it did not run", 0.0),
+        ("a2", r#"{"verdict":"unknown"}"#, "A person has to resolve it", 1.0),
+    ] {
+        let shows = async |text| {
+            let shown = async || {
+                Ok(Some(shop.ctl(&format!("key show shop {key}")).await?).filter(|shown| shown.contains(text)))
+            };
+            until(text, AGREEMENT_TIMEOUT, shown).await
+        };
+        shop.answer(key, says(verdict));
+        let head =
+            format!("POST /a/7 HTTP/1.1\r\nhost: a\r\nidempotency-key: {key}\r\ncontent-length: 1000000\r\n\r\n");
+        let mut caller = TcpStream::connect(shop.gateway.address).await?;
+        caller.write_all(&[head.as_bytes(), &vec![b'x'; 600_000]].concat()).await?;
+        shows("/check").await?;
+        drop(caller);
+        let shown = shows(note).await?;
+        ensure!(member(&shop.until_asked(key, 1).await?, "cause") == "upload");
+        ensure!(shop.paging_keys().await? == paging && shown.contains("expires") == (paging == 0.0), "{shown}");
+    }
     shop.gateway.stop().await
 }
 
