@@ -8,11 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_chaos::check_server::{Answer, CheckServer, ChecksFile, Question};
+use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::queries_client::QueriesClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::client::Client;
+use crate::client::{self, Client};
 use crate::cluster::{self, Cluster, ClusterConfig};
 use crate::key_calls::{self, AGREEMENT_TIMEOUT, ReserveCall, SHORT_MS, TENANT};
 use crate::metrics::Scraped;
@@ -39,16 +41,17 @@ fn answer(question: &Question) -> Answer {
     }
 }
 
-/// Returns when the node counts that many held keys.
-async fn until_held(address: SocketAddr, keys: u32) -> anyhow::Result<()> {
-    let end = clock::now() + DEADLINE;
+/// Whether a node lists a held key. Its metric would not do, because that leaves out the keys that await a check.
+async fn has_held_keys(address: SocketAddr) -> anyhow::Result<bool> {
+    let mut queries = QueriesClient::new(client::channel(address)?);
+    let state = api::KeyState::OutcomeUnknown.into();
+    let mut list = api::ListKeysRequest { tenant: TENANT.to_owned(), state, ..Default::default() };
     loop {
-        let held = Scraped::of(address).await?.sum("holdfast_keys_held");
-        if held == f64::from(keys) {
-            return Ok(());
+        let page = queries.list_keys(list.clone()).await?.into_inner();
+        if !page.keys.is_empty() || page.next.is_empty() {
+            return Ok(!page.keys.is_empty());
         }
-        ensure!(clock::now() < end, "{held} keys are held, and not {keys}");
-        sleep(Duration::from_secs(1)).await;
+        list.after = page.next;
     }
 }
 
@@ -111,7 +114,9 @@ async fn soak_a_check_settles_many_held_keys_beside_orders() -> anyhow::Result<(
             harness::until("a grant", AGREEMENT_TIMEOUT, is_granted).await
         };
         stream::iter(0..keys).map(hold).buffer_unordered(128).try_collect::<()>().await?;
-        until_held(address, keys).await?;
+        let is_held =
+            async || Ok((Scraped::of(address).await?.sum("holdfast_keys_held") == f64::from(keys)).then_some(()));
+        harness::until("all keys are held", AGREEMENT_TIMEOUT, is_held).await?;
 
         let quiet = async || {
             sleep(QUIET).await;
@@ -119,7 +124,11 @@ async fn soak_a_check_settles_many_held_keys_beside_orders() -> anyhow::Result<(
         };
         let settle = async {
             name_check(cluster, &url).await?;
-            until_held(address, 0).await
+            // Lists would delay the orders, so they wait for the last question.
+            let is_settled = async || {
+                Ok((questions.load(Ordering::Relaxed) >= keys && !has_held_keys(address).await?).then_some(()))
+            };
+            harness::until("all keys are settled", DEADLINE, is_settled).await
         };
         let mut figures = orders_during(client, "before", quiet()).await?;
         figures += &orders_during(client, "settling", settle).await?;
