@@ -61,6 +61,9 @@ settings: {}
 # Required for backups to a bucket.
 rootKeySecret: ""
 
+# A Secret whose key `checks.toml` has the file of docs/guides/checks.md. Only nodes get it. A change needs no restart.
+checksSecret: ""
+
 # Issuers of JWTs for services and for logins to the console, by name, with the fields in docs/reference/access.md.
 issuers: {}
 

@@ -31,6 +31,7 @@ EVERY_OPTION = merged(
         "gateway": {"service": {"type": "NodePort", "annotations": {"of": "holdfast-gateway"}}},
         "settings": {"block_cache_bytes": 1 << 30, "otlp_ratio": 0.5, "log_format": "json"},
         "tls": {"caConfigMap": "holdfast-ca"},
+        "checksSecret": "holdfast-checks",
         "manualUpdates": True,
         "nodes": 5,
         "storage": {"className": "fast"},
@@ -198,7 +199,8 @@ def test_every_setting_is_in_the_schema_or_set_by_the_chart(holdfast: Path) -> N
     created = render(EXAMPLE, {"cluster": {"homes": ["eu", "us"]}})
     files = [*find(created, "ConfigMap", "holdfast")["data"].values()]
     issuers = {"issuers": {"k8s": {"url": "https://127.0.0.1:1", "audience": "holdfast"}}}
-    files.append(find(render(EXAMPLE, issuers, {"rootKeySecret": "k"}), "ConfigMap", "holdfast")["data"]["node.toml"])
+    secrets = {"rootKeySecret": "k", "checksSecret": "c"}
+    files.append(find(render(EXAMPLE, issuers, secrets), "ConfigMap", "holdfast")["data"]["node.toml"])
     written = {name for file in files for name in tomllib.loads(file)}
     variables = pods_of(created)["node"]["containers"][0]["env"]
     written |= {each["name"].removeprefix("HOLDFAST_").lower() for each in variables}
@@ -206,9 +208,10 @@ def test_every_setting_is_in_the_schema_or_set_by_the_chart(holdfast: Path) -> N
     assert offered - settings == set()
 
 
-def test_only_nodes_get_the_root_key() -> None:
-    pods = pods_of(render(EVERY_OPTION, {"rootKeySecret": "the-root-key"}))
-    assert [name for name, pod in pods.items() if "the-root-key" in json.dumps(pod)] == ["node"]
+@pytest.mark.parametrize("value", ["rootKeySecret", "checksSecret"])
+def test_only_nodes_get_the_root_key_and_the_secrets_of_checks(value: str) -> None:
+    pods = pods_of(render(EVERY_OPTION, {value: "the-secret"}))
+    assert [name for name, pod in pods.items() if "the-secret" in json.dumps(pod)] == ["node"]
 
 
 def test_all_pods_get_further_variables_volumes_and_a_service_account() -> None:

@@ -115,6 +115,9 @@ insecure = {{ .Values.insecure }}
 {{- if .Values.rootKeySecret }}
 root_key_file = "/etc/holdfast/root-key/root.key"
 {{- end }}
+{{- if .Values.checksSecret }}
+checks_file = "/etc/holdfast/checks/checks.toml"
+{{- end }}
 {{- with .Values.issuers }}
 # Its checksum, so that a change restarts the nodes: {{ toToml . | sha256sum }}
 issuers_file = "/etc/holdfast/settings/issuers.toml"

@@ -108,6 +108,9 @@ spec:
             {{- if .Values.rootKeySecret }}
             - { name: root-key, mountPath: /etc/holdfast/root-key, readOnly: true }
             {{- end }}
+            {{- if .Values.checksSecret }}
+            - { name: checks, mountPath: /etc/holdfast/checks, readOnly: true }
+            {{- end }}
             {{- include "holdfast.added" (list .Values.pod.volumeMounts 12) }}
       volumes:
         - name: settings
@@ -119,6 +122,9 @@ spec:
         {{- with .Values.rootKeySecret }}
         - name: root-key
           secret: { secretName: {{ quote . }}, defaultMode: 288 } # 0440
+        {{- end }}
+        {{- with .Values.checksSecret }}
+        {{- include "holdfast.secretVolume" (list "checks" . "checks.toml") | nindent 8 }}
         {{- end }}
         {{- include "holdfast.added" (list .Values.pod.volumes 8) }}
   volumeClaimTemplates:
