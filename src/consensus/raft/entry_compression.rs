@@ -2,6 +2,7 @@
 //! mostly text. Heartbeats and small requests are not compressed: it would take longer than sending them.
 
 use std::mem;
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 
@@ -20,20 +21,30 @@ pub(super) fn entries_bytes(request: &AppendRequest) -> usize {
     request.entries.iter().map(Bytes::len).sum()
 }
 
-/// Compresses the entries of a request that is large enough.
-pub(super) fn compress_entries(mut request: AppendRequest) -> AppendRequest {
-    if entries_bytes(&request) < MIN_COMPRESSED_BYTES {
-        return request;
-    }
-    let entries = Entries { entries: mem::take(&mut request.entries) };
-    match zstd::bulk::compress(&codec::encode_message(&entries), LEVEL) {
-        Ok(packed) => request.packed = packed.into(),
-        Err(error) => {
-            tracing::warn!(%error, "log entries cannot be compressed: they are sent uncompressed");
-            request.entries = entries.entries;
+/// The last entries of a group that were compressed, with the result. Its leader sends the same ones to each follower in
+/// other regions, within moments.
+#[derive(Default)]
+pub(super) struct Compressor(Mutex<(Vec<Bytes>, Bytes)>);
+
+impl Compressor {
+    /// Compresses the entries of a request that is large enough.
+    pub(super) fn compress_entries(&self, mut request: AppendRequest) -> AppendRequest {
+        if entries_bytes(&request) < MIN_COMPRESSED_BYTES {
+            return request;
         }
+        let last = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = Some(last()).filter(|last| last.0 == request.entries).map(|last| last.1.clone());
+        let entries = Entries { entries: mem::take(&mut request.entries) };
+        let compress = || zstd::bulk::compress(&codec::encode_message(&entries), LEVEL).map(Bytes::from);
+        match known.map_or_else(compress, Ok) {
+            Ok(packed) => (request.packed, *last()) = (packed.clone(), (entries.entries, packed)),
+            Err(error) => {
+                tracing::warn!(%error, "log entries cannot be compressed: they are sent uncompressed");
+                request.entries = entries.entries;
+            }
+        }
+        request
     }
-    request
 }
 
 /// Returns the entries of a request, decompressed.
@@ -57,16 +68,25 @@ mod tests {
     #[test]
     fn large_requests_are_compressed_and_restored() {
         let entries = vec![Bytes::from("repetitive text; ".repeat(4_000)), Bytes::new(), Bytes::from_static(b"last")];
-        let mut packed = compress_entries(request(entries.clone()));
+        let mut packed = Compressor::default().compress_entries(request(entries.clone()));
         assert!(packed.entries.is_empty() && packed.partition == 3);
         assert!(packed.packed.len() < 64_000 / 10, "{} bytes", packed.packed.len());
         assert_eq!(decompress_entries(&mut packed), Ok(entries));
     }
 
     #[test]
+    fn only_the_same_entries_share_their_compressed_bytes() {
+        let compressor = Compressor::default();
+        let packed = |text: &str| compressor.compress_entries(request(vec![text.repeat(4_000).into()]));
+        let [first, again, mut other] = ["a", "a", "b"].map(packed);
+        assert_eq!(first.packed.as_ptr(), again.packed.as_ptr());
+        assert_eq!(decompress_entries(&mut other), Ok(vec!["b".repeat(4_000).into()]));
+    }
+
+    #[test]
     fn small_requests_are_not_compressed() {
         for entries in [vec![], vec![Bytes::from_static(b"a record")]] {
-            let mut sent = compress_entries(request(entries.clone()));
+            let mut sent = Compressor::default().compress_entries(request(entries.clone()));
             assert_eq!(sent, request(entries.clone()));
             assert_eq!(decompress_entries(&mut sent), Ok(entries));
         }

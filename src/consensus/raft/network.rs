@@ -28,6 +28,7 @@ use crate::base::peer_proto::v1;
 use crate::consensus::peers::{Client, Peers};
 use crate::consensus::raft::abridgement::{Abridger, Unabridger};
 use crate::consensus::raft::commit_notices::hold_back;
+use crate::consensus::raft::entry_compression::Compressor;
 use crate::consensus::raft::heartbeat::Heartbeats;
 use crate::consensus::raft::log_retention::LogRetention;
 use crate::consensus::raft::pipeline::{AppendResult, Pipeline, Target, request};
@@ -42,11 +43,12 @@ pub(super) struct NetworkFactory {
     group: GroupId,
     peers: Arc<Peers>,
     retention: Arc<LogRetention>,
+    compressor: Arc<Compressor>,
 }
 
 impl NetworkFactory {
     pub(super) fn new(group: GroupId, peers: Arc<Peers>, retention: Arc<LogRetention>) -> Self {
-        Self { group, peers, retention }
+        Self { group, peers, retention, compressor: Arc::default() }
     }
 }
 
@@ -56,7 +58,8 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
     async fn new_client(&mut self, target: NodeId, at: &Arc<Address>) -> PeerClient {
         self.peers.update_peer(&at.node(target));
         let (peers, retention) = (Arc::clone(&self.peers), Arc::clone(&self.retention));
-        let target = Target { group: self.group, peers, node_id: target, retention };
+        let target =
+            Target { group: self.group, peers, node_id: target, retention, compressor: Arc::clone(&self.compressor) };
         PeerClient { target, heartbeats: None }
     }
 

@@ -25,7 +25,7 @@ use crate::base::peer_proto::v1::append_reply::Outcome;
 use crate::base::peer_proto::v1::{AppendReply, AppendRequest};
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::abridgement::Abridger;
-use crate::consensus::raft::entry_compression::{compress_entries, entries_bytes};
+use crate::consensus::raft::entry_compression::{Compressor, entries_bytes};
 use crate::consensus::raft::log_retention::LogRetention;
 use crate::consensus::raft::network::rpc_error;
 use crate::consensus::raft::types::{NodeId, Types, encode_entry, entry_id_from, entry_id_to, vote_message, vote_of};
@@ -43,6 +43,7 @@ pub(super) struct Target {
     pub(super) peers: Arc<Peers>,
     pub(super) node_id: NodeId,
     pub(super) retention: Arc<LogRetention>,
+    pub(super) compressor: Arc<Compressor>,
 }
 
 impl Target {
@@ -50,7 +51,7 @@ impl Target {
     pub(super) fn prepare(&self, request: AppendRequest) -> AppendRequest {
         let shared_index = Some(self.retention.shared_index());
         let request = AppendRequest { mark: self.peers.runs().mark(), shared_index, ..request };
-        if self.peers.is_in_other_region(self.node_id) { compress_entries(request) } else { request }
+        if self.peers.is_in_other_region(self.node_id) { self.compressor.compress_entries(request) } else { request }
     }
 }
 

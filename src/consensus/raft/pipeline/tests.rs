@@ -45,7 +45,13 @@ struct FollowerEnd {
 fn pipeline(most: u64) -> (std::pin::Pin<Box<dyn Stream<Item = AppendResult> + Send>>, FollowerEnd) {
     let me = v1::Node { node_id: 1, ..v1::Node::default() };
     let peers = Peers::new(me, v1::Facts::default());
-    let target = Target { group: GroupId(0), peers, node_id: 2, retention: Arc::new(LogRetention::new(0, 0)) };
+    let target = Target {
+        group: GroupId(0),
+        peers,
+        node_id: 2,
+        retention: Arc::new(LogRetention::new(0, 0)),
+        compressor: Arc::default(),
+    };
     let (requests, sent) = mpsc::channel(limits::MAX_APPENDS_IN_FLIGHT);
     let (replies, mut answers) = mpsc::channel(100);
     let taken: Arc<AtomicUsize> = Arc::default();
