@@ -17,8 +17,9 @@ commonLabels: {}
 cluster:
   # Required. 1-63 of a-z 0-9 and -.
   id: ""
-  # For a new cluster, 4 are usually enough, and faster: docs/guides/capacity.md.
-  partitions: 16
+  # Default: those of the installed release, or 4 for a new one (docs/guides/capacity.md). Set it if you render with
+  # `helm template` or Argo CD, which do not see the installed release.
+  partitions: null
   # Which tenants may have keys: `registered` or `any`.
   tenants: registered
   # The homes that keys belong to, including those of the regions. Default: one for each region.

@@ -59,10 +59,25 @@ send the whole store again, and could not continue the upload of a killed job.
 {{ $scheme }}://{{ $name }}.{{ .Release.Namespace }}.svc:7400
 {{- end }}
 
+{{/* Without a value, the release keeps the partitions of its StatefulSet, or of the volume that an uninstall has left. */}}
+{{- define "holdfast.partitions" -}}
+{{- if .Values.cluster.partitions }}
+{{- .Values.cluster.partitions }}
+{{- else }}
+{{- $name := include "holdfast.name" . }}
+{{- $claim := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "volumeClaimTemplates" list | first }}
+{{- if not $claim }}
+{{- $first := (include "holdfast.own" . | fromYaml).firstNodeId }}
+{{- $claim = lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-%v" $name $first) }}
+{{- end }}
+{{- dig "metadata" "annotations" "holdfast/shape" "" $claim | regexFind " partitions=[0-9]+" | trimPrefix " partitions=" | default 4 }}
+{{- end }}
+{{- end }}
+
 {{/* What a release cannot change. */}}
 {{- define "holdfast.shape" -}}
 {{- $own := include "holdfast.own" . | fromYaml -}}
-cluster.id={{ .Values.cluster.id }} partitions={{ .Values.cluster.partitions }} tenants={{ .Values.cluster.tenants }} region={{ .Values.region }} nodes={{ $own.count }} firstNodeId={{ $own.firstNodeId }}
+cluster.id={{ .Values.cluster.id }} partitions={{ include "holdfast.partitions" . }} tenants={{ .Values.cluster.tenants }} region={{ .Values.region }} nodes={{ $own.count }} firstNodeId={{ $own.firstNodeId }}
 {{- with .Values.cluster.homes }} homes={{ join "," . }}{{ end }}
 {{- end }}
 
@@ -74,7 +89,7 @@ cluster.id={{ .Values.cluster.id }} partitions={{ .Values.cluster.partitions }} 
 {{- $regions := .Values.cluster.regions }}
 {{- if not $regions }}{{ $regions = list (set (include "holdfast.own" . | fromYaml) "name" .Values.region) }}{{ end -}}
 cluster_id = {{ quote .Values.cluster.id }}
-partitions = {{ .Values.cluster.partitions }}
+partitions = {{ include "holdfast.partitions" . }}
 tenants = {{ quote .Values.cluster.tenants }}
 {{- with .Values.cluster.homes }}
 homes = {{ toJson . }}
