@@ -32,7 +32,6 @@ use super::upstream_client::{
 use super::{deadline, disposition_header, execution_headers};
 use crate::base::clock::monotonic;
 use crate::base::telemetry::metrics;
-use crate::rules::ending::proxy_status;
 
 /// Time limit for buffering a request that may be sent again; the same as the layer's limit for a request that it
 /// compares.
@@ -234,10 +233,7 @@ impl RequestContext {
         let (mut parts, body) = response.into_parts();
         let Defects(defects) = parts.extensions.remove().unwrap_or_default();
         self.report_defects(&defects);
-        let chosen = disposition_header::read(&parts.headers, &self.route.name).or_else(|| {
-            let lines = parts.headers.get_all("proxy-status").iter().map(HeaderValue::as_bytes);
-            proxy_status::is_unsent(parts.status.as_u16(), lines).then_some(Disposition::Released)
-        });
+        let chosen = disposition_header::read(&parts.headers, &self.route.name);
         header_filter::remove_hop_by_hop(&mut parts.headers);
         // The version belongs to one connection (RFC 9110 section 2.5); the server sets that of the client's
         // connection.

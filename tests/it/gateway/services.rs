@@ -209,7 +209,7 @@ async fn behind_nginx_a_retry_runs_only_if_the_service_was_not_reached() -> anyh
         _ => Behaviour::AnswerAndClose(answer("201 Created", &[], "")),
     };
     let service = Upstream::listen(TcpListener::bind(address).await?, behave)?;
-    for (key, statuses) in [("down", [201, 201]), ("crash", [502, 409]), ("passed-on", [502, 502])] {
+    for (key, statuses) in [("down", [201, 201]), ("crash", [502, 409]), ("passed-on", [502, 409])] {
         for status in statuses {
             let answer = gateway.charge(key, "").await?;
             ensure!(answer.status == status, "{key}: {answer:?}");

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::process::Gateway;
-use super::upstream::{Behaviour, ReceivedRequest, Upstream, answer};
+use super::upstream::{Behaviour, Upstream, answer};
 use super::{code, file};
 use crate::harness::{TestFolder, until};
 use crate::http::DEADLINE;
@@ -53,21 +53,13 @@ async fn no_key_is_used_while_every_address_is_unhealthy() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_runs_only_if_the_proxy_has_never_connected() -> anyhow::Result<()> {
-    let behave = |_, request: &ReceivedRequest| match request.header("x-error") {
-        Some(error) => Behaviour::Answer(answer("503 Down", &[&format!("proxy-status: envoy; error={error}")], "")),
-        None => Behaviour::Answer(answer("201 Created", &[], "")),
-    };
-    let (place, proxy) = (TestFolder::new()?, Upstream::start(behave).await?);
-    let gateway = Gateway::configured(&place, &file(proxy.address, ""), &["--severity", "critical"]).await?;
-    for (error, retry) in [("connection_refused", 201), ("connection_terminated", 409), ("connection_timeout", 409)] {
-        let key = format!("idempotency-key: {error}");
-        ensure!(gateway.send("POST /a", &[&key, &format!("x-error: {error}")], "{}").await?.status == 503);
-        let again = gateway.send("POST /a", &[&key, &format!("x-error: {error}")], "{}").await?;
-        ensure!(again.status == if retry == 201 { 503 } else { retry }, "{error}: {again:?}");
-        ensure!(gateway.send("POST /a", &[&key], "{}").await?.status == retry, "{error}");
-    }
-    ensure!(proxy.arrived().iter().all(|one| one.header("holdfast-possible-duplicate").is_none()));
+async fn a_proxy_status_that_a_service_passes_on_releases_no_key() -> anyhow::Result<()> {
+    let passed_on = answer("503 Down", &["proxy-status: envoy; error=connection_refused"], "");
+    let service = Upstream::start(move |_, _| Behaviour::Answer(passed_on.clone())).await?;
+    let place = TestFolder::new()?;
+    let gateway = Gateway::configured(&place, &file(service.address, ""), &[]).await?;
+    ensure!(gateway.charge("k", "{}").await?.status == 503);
+    ensure!(gateway.charge("k", "{}").await?.status == 409 && service.effects() == 1);
     gateway.stop().await
 }
 
