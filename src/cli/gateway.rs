@@ -331,6 +331,7 @@ List the keys that are running or held. Check at the service whether one was exe
   {key} resolve {tenant} KEY --executed-status 201 --body-file FILE --reason WHY
   {key} resolve {tenant} KEY --not-executed --reason WHY
 
+With a check, the store asks the service by itself: see docs/guides/checks.md
 {console}
 
 "

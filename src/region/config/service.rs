@@ -86,6 +86,13 @@ impl ConfigService {
         self.with_effective_policy(tenant, endpoint, |policy, _| policy.contract.check.clone()).ok().flatten()
     }
 
+    /// The same, after the entry of its policy's `endpoints` that matches the endpoint.
+    pub(crate) fn check_rule_of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Option<(String, String)> {
+        let parsed = self.active_policies()?;
+        let rule = parsed.policies.find_rule(Some(tenant), endpoint)?;
+        Some((rule.target.pattern.to_string(), rule.policy.complete.contract.check.clone()?))
+    }
+
     /// The URLs of the checks of all policies.
     pub(crate) fn checks(&self) -> Vec<String> {
         let Some(parsed) = self.active_policies() else { return Vec::new() };

@@ -11,7 +11,7 @@ use crate::region::calls::OperatorVerdict;
 use crate::region::failure::Failure;
 use crate::region::keys::KeyService;
 use crate::region::keys::granted_keys::reply_error;
-use crate::region::keys::leader_call::LeaderCall;
+use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
 use crate::rules::multi_region::key_resolution::may_ask_check;
 use crate::rules::reservation::check::CheckAnswer;
 use crate::rules::reservation::{CommandKind, KeyReply, Record};
@@ -34,10 +34,10 @@ pub(crate) struct Question {
 }
 
 impl KeyService {
-    /// Reads the question about a key, with the epoch in which its answer counts. `None` if the key must not be asked about.
+    /// Reads the question about a key, with the epoch in which its answer counts. `None` if the key awaits no check.
     ///
     /// # Errors
-    /// If this node does not serve the key now.
+    /// If this node does not serve the key now, or the key is in doubt.
     pub(crate) async fn question(
         &self,
         key: &RecordKey,
@@ -89,7 +89,7 @@ impl KeyService {
         if matches!(reply, KeyReply::Resolved(_) | KeyReply::StaleToken(_)) { Ok(()) } else { Err(reply_error(&reply)) }
     }
 
-    /// The record of a key, if it awaits a check and no other region can be running it.
+    /// The record of a key, if it awaits a check. Fails while another region may be running it.
     async fn record_to_check(
         &self,
         served: &LeaderCall<'_>,
@@ -100,10 +100,15 @@ impl KeyService {
         // After a loss of data, attempts that the store has forgotten may be running.
         let is_stopped =
             self.config.cluster_config().losses.is_closed || self.clients_ahead.awaits_operator(&key.tenant, partition);
-        if is_stopped || known.answer_record.is_some() || !served.confirm_sole_acting(until).await {
+        let is_sole = served.confirm_sole_acting(until).await;
+        let own = partition.read(partition.group.record(key))?;
+        let Some(record) = own.filter(|own| own.awaits_check() && known.answer_record.is_none()) else {
             return Ok(None);
+        };
+        if is_stopped || !is_sole || !may_ask_check(&record, known.earlier_epochs) {
+            return Err(region_unreachable("the key is in doubt"));
         }
-        Ok(partition.read(partition.group.record(key))?.filter(|record| may_ask_check(record, known.earlier_epochs)))
+        Ok(Some(record))
     }
 }
 

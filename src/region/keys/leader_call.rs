@@ -16,6 +16,7 @@ use crate::base::telemetry::metrics::Overload;
 use crate::base::telemetry::traces::{self, Span, SpanKind};
 use crate::consensus::state_machine::OperationReply;
 use crate::region::calls::KeyLocation;
+use crate::region::config::service::ConfigService;
 use crate::region::failure::{
     Cause, Certainty, Failure, RETRY, from_propose_error, overloaded, storage_failure, unexpected_reply,
 };
@@ -311,18 +312,21 @@ impl<'a> LeaderCall<'a> {
     /// lease: that is imported, and the lapse then names an outdated lease and changes nothing.
     ///
     /// # Errors
-    /// Also while such an extension cannot be known, if the key would be held. A check would be asked about a running attempt.
-    pub(crate) async fn refresh_lease(&self, key: &RecordKey) -> Result<(), Failure> {
+    /// Also while such an extension cannot be known, if the key has a check. That would be asked about a running attempt.
+    pub(crate) async fn refresh_lease(&self, key: &RecordKey, config: &ConfigService) -> Result<(), Failure> {
         let Some(view) = &self.partition.global_view else { return Ok(()) };
         let record = self.partition.read(self.partition.group.record(key))?;
-        let running = record.and_then(|record| Some((record.active_grant()?.token.epoch, record.terms.on_lapse)));
-        let Some((granted_in, on_lapse)) = running.filter(|(epoch, _)| *epoch < self.scope.epoch()) else {
+        let running = record.and_then(|record| Some((record.active_grant()?.token.epoch, record)));
+        let Some((granted_in, record)) = running.filter(|(epoch, _)| *epoch < self.scope.epoch()) else {
             return Ok(());
         };
         // Before the import, so that an epoch which is settled meanwhile has its extensions imported.
         let is_hidden = view.replica.home(&self.home).is_some_and(|home| home.may_hide_extension(granted_in));
         self.import_grants(key).await?;
-        if is_hidden && on_lapse == OnLapse::Hold {
+        if is_hidden
+            && record.terms.on_lapse == OnLapse::Hold
+            && config.check_of(&key.tenant, &record.endpoint).is_some()
+        {
             return Err(region_unreachable("an unreachable region may have extended the lease"));
         }
         Ok(())

@@ -86,7 +86,8 @@ impl Region {
         partition.slot.serve(&leader);
         tracing::info!(partition = %partition.id(), term, held = partition.keys_in_progress(), "serving a partition");
         let mut tasks = JoinSet::new();
-        tasks.spawn(maintenance::lapse_leases(partition.clone(), Arc::clone(&leader)).boxed());
+        tasks
+            .spawn(maintenance::lapse_leases(partition.clone(), Arc::clone(&leader), Arc::clone(&self.config)).boxed());
         let (accepts_clock_jump, turn) = (self.settings.accept_clock_jump, Arc::clone(&self.sweep_permit));
         tasks.spawn(maintenance::maintain(partition.clone(), accepts_clock_jump, turn).boxed());
         if let Some(view) = &partition.global_view {

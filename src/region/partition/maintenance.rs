@@ -11,6 +11,7 @@ use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{Epoch, HomeId};
 use crate::base::platform;
 use crate::region::Region;
+use crate::region::config::service::ConfigService;
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::leader::PartitionLeader;
 use crate::region::leader::grant_leases::{ExpiredLease, GrantLeases};
@@ -179,7 +180,7 @@ async fn propose(partition: &Partition, operation: LogOperation) {
 }
 
 /// Proposes a lapse for every lease that expires in a term.
-pub(crate) async fn lapse_leases(partition: Partition, leader: Arc<PartitionLeader>) {
+pub(crate) async fn lapse_leases(partition: Partition, leader: Arc<PartitionLeader>, config: Arc<ConfigService>) {
     let leases = &leader.grant_leases;
     loop {
         let now = clock::monotonic();
@@ -190,12 +191,12 @@ pub(crate) async fn lapse_leases(partition: Partition, leader: Arc<PartitionLead
         // A new lease may end before the one that this waits for.
         let _ = tokio::time::timeout(pause, leases.changed.notified()).await;
         let due = leases.take_due(clock::monotonic(), MAX_LAPSES, LAPSE_RETRY);
-        let proposals = due.into_iter().map(|lapsed| lapse(&partition, &leader, lapsed));
+        let proposals = due.into_iter().map(|lapsed| lapse(&partition, &leader, &config, lapsed));
         futures_util::future::join_all(proposals).await;
     }
 }
 
-async fn lapse(partition: &Partition, leader: &Arc<PartitionLeader>, lapsed: ExpiredLease) {
+async fn lapse(partition: &Partition, leader: &Arc<PartitionLeader>, config: &ConfigService, lapsed: ExpiredLease) {
     if partition.group.leader().term != leader.term {
         // The current leader counts the lease again.
         return;
@@ -214,7 +215,7 @@ async fn lapse(partition: &Partition, leader: &Arc<PartitionLeader>, lapsed: Exp
         // Another region may act by now, and may have extended the lease.
         return;
     }
-    if let Err(failure) = call.refresh_lease(&lapsed.key).await {
+    if let Err(failure) = call.refresh_lease(&lapsed.key, config).await {
         return tracing::debug!(%failure, "a lapse is delayed: the global state of its key cannot be read yet");
     }
     let kind = match lapsed.never_returned && call.may_void(lapsed.token) {

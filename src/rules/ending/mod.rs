@@ -3,7 +3,6 @@
 //! A status does not show that nothing was done: a handler may charge, and then pass on a provider's 429. So the first
 //! response is final, unless it invites the retry. `sdk/conformance/vectors/endings.json` has the table.
 //!
-//! * `proxy_status`: reads whether a proxy has never connected to the service.
 //! * `reply`: reads what a response says about its request.
 //! * `statuses`: the statuses that a policy names.
 //!
@@ -11,7 +10,6 @@
 //! tests with policies are in `policy/ending_tests.rs`.
 
 mod grpc;
-pub(crate) mod proxy_status;
 pub(crate) mod reply;
 pub mod statuses;
 
@@ -169,8 +167,8 @@ pub(crate) fn cause(facts: &Facts) -> Option<String> {
     }
 }
 
-/// Whether an attempt that lapses has reported a failure after which none of its work goes on. A 408, 502, 503 or 504
-/// may come from timeout middleware or a proxy, while the handler runs on.
+/// Whether an attempt that lapses has reported a failure after which none of its work goes on. Timeout middleware and
+/// proxies answer while the handler runs on, with statuses such as 408, 499, 504 and 524, or with gRPC's `CANCELLED`.
 pub(crate) fn has_ended(facts: &Facts) -> bool {
     let may_go_on = facts.interruption.is_some()
         || facts.may_continue
@@ -178,7 +176,7 @@ pub(crate) fn has_ended(facts: &Facts) -> bool {
         || facts.on_failure == Some(OnFailure::Lapse)
         || facts.disposition == Some(Disposition::Lapses);
     let has_failed = facts.reply.map_or(facts.exception.is_some(), |reply| {
-        reply.status >= 400 && !reply.is_from_proxy && !matches!(reply.status, 408 | 502..=504)
+        matches!(reply.status, 400..=407 | 409..=498 | 500) && !reply.is_from_proxy && !reply.is_call
     });
     has_failed && !may_go_on
 }

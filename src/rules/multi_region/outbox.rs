@@ -30,8 +30,10 @@ pub fn mutation_for(
         after.answered_elsewhere || (retracted.is_empty() && before.is_some_and(|before| before.answer.is_some()));
     let known = before.and_then(|before| before.delivery.as_deref());
     let delivery = after.delivery.as_ref().filter(|delivery| delivery.outranks(known)).cloned();
-    // A delivery goes with the grant that it has met, so that no merged record is without a grant.
-    let met = after.current_attempt().filter(|_| delivery.is_some());
+    // A delivery goes with the grant that it has met, so that no merged record is without a grant. So does the note of a
+    // check, or its mutation would count as a checkpoint's, and would remove one that another region has stored.
+    let has_new_note = after.note() > before.and_then(Record::note);
+    let met = after.current_attempt().filter(|_| delivery.is_some() || has_new_note);
     let changed = after.attempts.iter().filter(|attempt| was(attempt) != Some(*attempt) || met == Some(*attempt));
     let attempts: Vec<ReplicatedAttempt> = changed
         .map(|attempt| ReplicatedAttempt {

@@ -16,6 +16,8 @@ use crate::rules::reservation::story::Story;
 
 /// The actor of a check's verdicts, in the history of the key and in the audit log.
 pub(crate) const ACTOR: &str = "check";
+/// Stands before the cause of a key about which its check cannot tell.
+const UNDECIDED: &str = "undecided";
 
 /// The answer of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,6 +121,10 @@ pub(super) fn record_answer(record: Option<&Record>, answer: &CheckAnswer, conte
     };
     let at = FencingToken { epoch: context.open_epoch.unwrap_or(Epoch::FIRST), sequence: context.next_position };
     next.add_note(Note { at, kind }, context);
+    // A verdict on all failures of an outage must not take a key that may be half done.
+    if let Some(story) = next.story.as_mut().filter(|_| kind == NoteKind::Undecided) {
+        story.cause = format!("{UNDECIDED} {}", record.cause().unwrap_or_default()).into();
+    }
     next.add_event(context.date(), event, *token, &detail);
     next.set_position(context);
     set_idle_expiry(&mut next, context);
@@ -126,7 +132,47 @@ pub(super) fn record_answer(record: Option<&Record>, answer: &CheckAnswer, conte
 }
 
 /// A key is left to a person if its record has a response that a correction has uncovered, or has no room for another grant.
+/// A record that broken uploads have filled only expires, or any caller could page a person.
 fn may_run_again(record: &Record) -> bool {
+    let has_room = may_have_executed(record).count() < limits::MAX_ATTEMPTS;
     may_have_executed(record).all(|attempt| attempt.phase == Phase::Lapsed)
-        && may_have_executed(record).count() < limits::MAX_ATTEMPTS
+        && (has_room || record.story.as_deref().is_some_and(Story::is_broken_upload))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{EndpointName, FingerprintMethod};
+    use crate::rules::reservation::record::{Attempt, GrantTerms, OnLapse};
+
+    #[test]
+    fn a_full_record_is_left_to_a_person_unless_uploads_have_filled_it() {
+        let lapsed = |sequence| Attempt {
+            token: FencingToken { epoch: Epoch::FIRST, sequence },
+            number: 1,
+            fingerprint: FingerprintMethod::OPAQUE.fingerprint([1].into()),
+            nonce: None,
+            flagged: true,
+            phase: Phase::Lapsed,
+        };
+        let terms = GrantTerms { policy_revision: 0, lease_ms: 50, on_lapse: OnLapse::Hold, retention_ms: 1_000 };
+        let record = |attempts, cause: &str| Record {
+            story: Some(Box::new(Story {
+                cause: cause.into(),
+                dated_at: Some(LogTime::default()),
+                ..Story::default()
+            })),
+            ..Record::with_attempts(
+                EndpointName::parse("pay").unwrap(),
+                terms,
+                (1..).map(lapsed).take(attempts).collect(),
+            )
+        };
+        let cases = [
+            (limits::MAX_ATTEMPTS - 1, "timeout"),
+            (limits::MAX_ATTEMPTS, "timeout"),
+            (limits::MAX_ATTEMPTS, "upload"),
+        ];
+        assert_eq!(cases.map(|(attempts, cause)| may_run_again(&record(attempts, cause))), [true, false, true]);
+    }
 }

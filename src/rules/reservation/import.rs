@@ -105,7 +105,10 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
         let retention_ms = next.terms.retention_ms;
         mark_answered_elsewhere(&mut next, retention_ms, context);
     } else if !next.is_answered() {
-        next.story = import.story.clone().or(next.story);
+        // Without a grant, the import's story may be that of an earlier attempt. Only its note counts then.
+        if !import.attempts.is_empty() || next.story.is_none() {
+            next.story = import.story.clone().or(next.story);
+        }
         next.story.iter_mut().for_each(|story| story.note = note);
         set_idle_expiry(&mut next, context);
     }

@@ -1,4 +1,7 @@
 //! Asks about the held keys of one endpoint of a tenant, in the partitions that this node leads.
+//!
+//! An endpoint is one entry of a policy's `endpoints` here. A pattern may match thousands of names, and a scan for each
+//! would read the keys of all others too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +14,8 @@ use super::schedule::{Schedule, Turn};
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{EndpointName, IdempotencyKey, PartitionId, RecordKey, TenantId};
 use crate::base::limits;
-use crate::region::queries::lists::KeyScan;
+use crate::region::failure::Failure;
+use crate::region::queries::lists::{KeyScan, ScannedKeys};
 use crate::router::{self, Router};
 use crate::rules::reservation::summary::KeyFilter;
 
@@ -38,7 +42,7 @@ pub(super) struct Assignment {
 pub(super) struct Asker {
     pub(super) router: Router,
     pub(super) tenant: TenantId,
-    pub(super) endpoint: EndpointName,
+    pub(super) pattern: String,
     pub(super) max_body_bytes: usize,
 }
 
@@ -94,25 +98,37 @@ impl Asker {
             *cursor = Cursor::first(begun.plus(limits::CHECK_PERIOD.max(cursor.spent * SCAN_PAUSE_FACTOR)));
             return Vec::new();
         };
-        let after = if partition == cursor.partition { std::mem::take(&mut cursor.after) } else { String::new() };
-        let endpoint = Some(self.endpoint.clone());
-        let filter = KeyFilter { unfinished: true, awaits_check: true, endpoint, ..KeyFilter::default() };
+        let after = if partition == cursor.partition { cursor.after.clone() } else { String::new() };
+        let filter = KeyFilter { unfinished: true, awaits_check: true, ..KeyFilter::default() };
         let scan = KeyScan { tenant: self.tenant.clone(), filter, partition, after };
-        // A partition that cannot be read now is scanned again in the next round.
-        let scanned = self.router.region().key_queries().scan(&scan, SCAN_KEYS, deadline()).await.unwrap_or_default();
+        let scanned = match self.router.region().key_queries().scan(&scan, SCAN_KEYS, deadline()).await {
+            Ok(scanned) => scanned,
+            // Other lists have taken the time. To begin anew would never reach the last keys.
+            Err(Failure::Overloaded { .. }) => return Vec::new(),
+            // The partition is scanned again in the next round.
+            Err(_) => ScannedKeys::default(),
+        };
         cursor.spent += clock::monotonic().since(begun);
         (cursor.partition, cursor.after) =
             scanned.last.map_or((PartitionId(partition.0 + 1), String::new()), |last| (partition, last));
-        scanned.keys.into_iter().map(|summary| summary.key).collect()
+        let is_own = |name: &str| EndpointName::parse(name).is_ok_and(|name| self.url_of(&name).is_some());
+        scanned.keys.into_iter().filter(|summary| is_own(&summary.endpoint)).map(|summary| summary.key).collect()
+    }
+
+    /// The check of an endpoint, if that is one of this task's.
+    fn url_of(&self, endpoint: &EndpointName) -> Option<String> {
+        let (pattern, url) = self.router.region().config().check_rule_of(&self.tenant, endpoint)?;
+        (pattern == self.pattern).then_some(url)
     }
 
     async fn ask(&self, key: &str, Assignment { url, access, .. }: &Assignment) -> Turn {
         let Ok(key) = IdempotencyKey::parse(key) else { return Turn::Skipped };
         let (keys, key) = (self.router.region().keys(), RecordKey { tenant: self.tenant.clone(), key });
-        let read = Box::pin(keys.question(&key, deadline())).await.ok().flatten();
-        // Since the scan, the key may have been granted for another endpoint, of which this check knows nothing.
-        let Some((question, epoch)) = read.filter(|(question, _)| question.endpoint == self.endpoint) else {
-            return Turn::Skipped;
+        let (question, epoch) = match Box::pin(keys.question(&key, deadline())).await {
+            // Since the scan, the key may have been granted for another endpoint, of which this check knows nothing.
+            Ok(Some(read)) if self.url_of(&read.0.endpoint).as_ref() == Some(url) => read,
+            Ok(_) | Err(Failure::NotLeader { .. } | Failure::OtherRegion { .. }) => return Turn::Skipped,
+            Err(_) => return Turn::Postponed,
         };
         let answer = match access {
             Ok((client, secrets)) => client.ask(secrets, &question, self.max_body_bytes).await,

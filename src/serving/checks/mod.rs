@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use self::client::CheckClient;
 use self::endpoint::{Asker, Assignment};
 use self::file::AllowedChecks;
-use crate::base::ids::{EndpointName, PartitionId, TenantId};
+use crate::base::ids::{PartitionId, TenantId};
 use crate::base::{clock, limits, platform};
 use crate::router::Router;
 
@@ -39,7 +39,7 @@ struct Checks {
     /// Why it is not valid now.
     file_error: Option<String>,
     clients: BTreeMap<String, Arc<CheckClient>>,
-    endpoints: BTreeMap<(TenantId, EndpointName), Running>,
+    endpoints: BTreeMap<(TenantId, String), Running>,
     tasks: JoinSet<()>,
     /// The troubles that were logged, and still last.
     logged: BTreeSet<String>,
@@ -96,16 +96,20 @@ impl Checks {
     /// Gives a task to each endpoint that has a check and held keys, and ends the others.
     async fn assign(&mut self) {
         let router = self.router.clone();
-        let (mut held, mut led) = (BTreeMap::<_, Vec<PartitionId>>::new(), 0);
+        let (mut held, mut led) = (BTreeMap::<_, (String, BTreeSet<PartitionId>)>::new(), 0);
         for (partition, endpoints) in router.region().key_queries().awaiting_checks() {
             led += 1;
-            endpoints.into_iter().for_each(|one| held.entry((one.tenant, one.endpoint)).or_default().push(partition));
+            for one in endpoints {
+                if let Some((pattern, url)) = router.region().config().check_rule_of(&one.tenant, &one.endpoint) {
+                    held.entry((one.tenant, pattern)).or_insert((url, BTreeSet::new())).1.insert(partition);
+                }
+            }
         }
         let interval =
             limits::QUESTION_INTERVAL * u32::from(router.region().partition_count().get().get()) / led.max(1);
         let mut before = std::mem::take(&mut self.endpoints);
-        for (name, partitions) in held {
-            let Some(url) = router.region().config().check_of(&name.0, &name.1) else { continue };
+        for (name, (url, partitions)) in held {
+            let partitions = Vec::from_iter(partitions);
             let assignment = Assignment { access: self.access(&url, &name.0).await, url, partitions, interval };
             let running = match before.remove(&name).filter(|running| !running.assignment.is_closed()) {
                 Some(running) => {
@@ -118,9 +122,9 @@ impl Checks {
         }
     }
 
-    fn start(&mut self, (tenant, endpoint): (TenantId, EndpointName), first: Assignment) -> Running {
+    fn start(&mut self, (tenant, pattern): (TenantId, String), first: Assignment) -> Running {
         let ((assignment, assigned), (report, silence)) = (watch::channel(first), watch::channel(None));
-        let asker = Asker { router: self.router.clone(), tenant, endpoint, max_body_bytes: self.max_body_bytes };
+        let asker = Asker { router: self.router.clone(), tenant, pattern, max_body_bytes: self.max_body_bytes };
         self.tasks.spawn(asker.run(assigned, report));
         Running { assignment, silence }
     }

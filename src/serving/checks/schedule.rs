@@ -14,7 +14,9 @@ pub(super) enum Turn {
     Answered,
     /// There was no answer, for this reason.
     Silent(String),
-    /// No question was sent: the key has changed, is in doubt, or is served by another node.
+    /// No question can be sent yet, as while the key is in doubt. That says nothing about the check.
+    Postponed,
+    /// No question was sent: the key has changed, or is served by another node.
     Skipped,
 }
 
@@ -72,13 +74,17 @@ impl Schedule {
             Turn::Skipped => self.next_at = None,
             Turn::Silent(reason) => {
                 (self.silences, self.reason) = (self.silences.saturating_add(1), reason);
-                if self.pauses.len() < limits::MAX_SILENT_KEYS {
-                    let pause =
-                        last_pause.map_or(limits::CHECK_PERIOD, |last| limits::LONGEST_CHECK_PAUSE.min(2 * last));
-                    self.pauses.insert(key.clone(), pause);
-                    self.due.insert((now.plus(pause), key));
-                }
+                self.pause(key, last_pause, now);
             }
+            Turn::Postponed => self.pause(key, last_pause, now),
+        }
+    }
+
+    fn pause(&mut self, key: String, last: Option<Duration>, now: Monotonic) {
+        if self.pauses.len() < limits::MAX_SILENT_KEYS {
+            let pause = last.map_or(limits::CHECK_PERIOD, |last| limits::LONGEST_CHECK_PAUSE.min(2 * last));
+            self.pauses.insert(key.clone(), pause);
+            self.due.insert((now.plus(pause), key));
         }
     }
 
@@ -117,13 +123,16 @@ mod tests {
 
     #[test]
     fn the_pauses_of_a_key_grow_to_a_minute_although_every_scan_finds_it() {
-        let (mut schedule, mut seconds) = (Schedule::default(), Vec::new());
-        for second in 0..200 {
-            schedule.add(keys("a", 1));
-            seconds.extend(run(&mut schedule, (second * 1_000, (second + 1) * 1_000), silent).iter().map(|_| second));
+        for (turn, silence) in [(silent(""), Some("down")), (Turn::Postponed, None)] {
+            let (mut schedule, mut seconds) = (Schedule::default(), Vec::new());
+            for second in 0..200 {
+                schedule.add(keys("a", 1));
+                let asked = run(&mut schedule, (second * 1_000, (second + 1) * 1_000), |_| turn.clone());
+                seconds.extend(asked.iter().map(|_| second));
+            }
+            assert_eq!(seconds, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+            assert_eq!(schedule.silence(), silence);
         }
-        assert_eq!(seconds, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
-        assert_eq!(schedule.silence(), Some("down"));
     }
 
     #[test]

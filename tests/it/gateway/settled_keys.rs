@@ -141,7 +141,7 @@ fn is_signed(question: &ReceivedRequest) -> anyhow::Result<bool> {
 async fn each_answer_settles_its_key_and_only_an_attempt_that_has_ended_leaves_no_flag() -> anyhow::Result<()> {
     let shop = Shop::start("shop").await?;
     for (key, end, cause, is_flagged) in
-        [("a1", "500", "status 500", false), ("a2", "504", "status 504", true), ("a3", "crash", "disconnect", true)]
+        [("a1", "500", "status 500", false), ("a2", "524", "status 524", true), ("a3", "crash", "disconnect", true)]
     {
         shop.answer(key, says(NOT_EXECUTED));
         let failed = shop.send(key, &[&format!("x-end: {end}")]).await?;
@@ -165,6 +165,7 @@ async fn each_answer_settles_its_key_and_only_an_attempt_that_has_ended_leaves_n
     shop.send("a5", &["x-end: 500"]).await?;
     ensure!(code(&shop.retry("a5").await?) == "outcome-unknown" && shop.paging_keys().await? == 1.0);
     ensure!((shop.service.effects(), shop.check.effects()) == (8, 5));
+    ensure!(shop.ctl("key list shop --state unresolved --cause undecided").await?.contains("undecided status 500"));
     let audit = shop.ctl("audit --action resolve-key").await?;
     ensure!(audit.matches("/check").count() == 4 && !audit.contains("shop/a5"), "{audit}");
     shop.gateway.stop().await

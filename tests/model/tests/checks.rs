@@ -103,7 +103,11 @@ impl World {
         if let Some(next) = decision.record {
             let key = RecordKey { tenant: TenantId::parse("acme")?, key: IdempotencyKey::parse("k")? };
             let at = CommitPosition { epoch: self.epoch(), position: context.next_position, region: self.acting()? };
-            self.outbox[0].push_back(mutation_for(&key, self.own[0].as_ref(), &next, &at, &context));
+            let mutation = mutation_for(&key, self.own[0].as_ref(), &next, &at, &context);
+            if mutation.checkpoint_update.is_some() && self.bug.is_none() {
+                return Err("a mutation would remove the checkpoint of another region".into());
+            }
+            self.outbox[0].push_back(mutation);
             (self.own[0], self.position) = (Some(next), context.next_position);
         }
         Ok(decision.reply)
@@ -143,7 +147,12 @@ impl World {
                 Resolution::Replay(_) => return Ok(None),
                 Resolution::UseRegional(earlier) => return Ok(Some(earlier)),
                 Resolution::NeedsImport(missing) => {
-                    self.own[0] = import(own, &missing, &self.context()).or(own.cloned())
+                    let cause = |own: Option<&Record>| own.and_then(|own| Some(own.story.as_ref()?.cause.clone()));
+                    let (before, next) = (cause(own), import(own, &missing, &self.context()).or(own.cloned()));
+                    if missing.attempts.is_empty() && before.is_some() && cause(next.as_ref()) != before {
+                        return Err("an attempt gets the cause of another".into());
+                    }
+                    self.own[0] = next;
                 }
             }
         }
