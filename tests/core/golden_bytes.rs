@@ -338,6 +338,7 @@ fn every_file_is_read() {
         "audit-v1.hex",
         "backup-v1.hex",
         "batch-v1-bounds.hex",
+        "batch-v1-check.hex",
         "batch-v1-claims.hex",
         "batch-v1-clock-jump.hex",
         "batch-v1-control-2.hex",
@@ -412,6 +413,9 @@ fn every_file_is_read() {
         "record-v1-elsewhere.hex",
         "record-v1-later.hex",
         "record-v1-minimal.hex",
+        "record-v1-note-cleared.hex",
+        "record-v1-note-ended.hex",
+        "record-v1-note-undecided.hex",
         "record-v1-owner-parts.hex",
         "record-v1-owner.hex",
         "record-v1-presumed.hex",
@@ -439,7 +443,6 @@ fn every_file_is_read() {
         "version-v1.hex",
         "vote-v1.hex",
         "votes-v1.hex",
-        // These two are read by the tests of `store::log`.
     ];
     let found = fs::read_dir(path("")).expect("tests/golden can be read");
     for entry in found {
