@@ -175,7 +175,7 @@ def test_a_bad_image_stops_one_node_without_lookup(namespace: Namespace, release
 
     # A pod that cannot start is replaced even while another is down.
     namespace.fall_behind("holdfast-1")
-    namespace.sync({})
+    namespace.sync({"cluster": {"partitions": 16}})
     namespace.wait_for("1", PODS[1:])
     assert namespace.kubelet.stopped == [("holdfast-3", [])]
 
