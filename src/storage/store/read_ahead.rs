@@ -1,17 +1,16 @@
 //! Reads rows into the cache on a blocking thread, before a call or a log entry needs them. Those run on the threads of the
 //! runtime, where a wait for the disk would also delay heartbeats, leases and all other calls.
 //!
-//! Nothing that is read here decides anything: the caller reads the rows again, and gets any error then. So a row that is
-//! not cached, or is evicted in between, only costs time, and never counts as absent.
+//! The caller reads the rows again, and gets any error then. So a row that is not cached, or is evicted in between, only
+//! costs time, and never counts as absent.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use rocksdb::{ReadOptions, ReadTier};
 
 use super::read_times::RunningRead;
+use super::rows::Tier;
 use super::{GroupStore, Store, StoreError};
 use crate::base::ids::{Digest, RecordKey};
 use crate::base::time::LogTime;
@@ -24,18 +23,12 @@ use crate::storage::codec::batch::{Batch, LogOperation};
 use crate::storage::codec::ended::{EndedRow, decode_pointer};
 use crate::storage::codec::keys::{self, by_expiry};
 
-/// With these options a read fails if it needs a block that is not cached.
-static CACHE_ONLY: LazyLock<ReadOptions> = LazyLock::new(|| {
-    let mut options = ReadOptions::default();
-    options.set_read_tier(ReadTier::BlockCache);
-    options
-});
-
-/// How far a read may go for a row.
+/// For what the rows of a key are read.
 #[derive(Clone, Copy)]
-enum Tier {
-    Cache,
-    Disk,
+enum Purpose {
+    Replay,
+    /// A change leaves the responses alone that are stored under the key's name, so the record is not decoded to find them.
+    Change,
 }
 
 impl Store {
@@ -49,16 +42,20 @@ impl GroupStore {
     /// Whether the record and the response of a key, or the fact that it has none, can be read without the disk.
     #[must_use]
     pub(crate) fn is_cached(&self, key: &RecordKey) -> bool {
+        self.is_cached_for(key, Purpose::Replay)
+    }
+
+    fn is_cached_for(&self, key: &RecordKey, purpose: Purpose) -> bool {
         // The cache depends on RocksDB's own threads, so a simulation that asked it could not be repeated.
         match platform::simulated_machine() {
             Some(machine) => machine.read_duration().is_zero(),
-            None => self.touch_key(key, Tier::Cache).is_ok(),
+            None => self.touch_key(key, Tier::Cache, purpose).is_ok(),
         }
     }
 
     /// Reads the record and the response of a key into the cache. Blocks on the disk.
     pub(crate) fn load_into_cache(&self, key: &RecordKey) {
-        let _left_to_the_caller = self.touch_key(key, Tier::Disk);
+        let _left_to_the_caller = self.touch_key(key, Tier::Disk, Purpose::Replay);
     }
 
     /// Times the read of one key, until the result is dropped.
@@ -78,7 +75,7 @@ impl GroupStore {
             self.read_ahead(move |store| {
                 part.iter().try_for_each(|key| {
                     let _running = store.begin_read();
-                    store.touch_key(key, Tier::Disk)
+                    store.touch_key(key, Tier::Disk, Purpose::Replay)
                 })
             })
         };
@@ -99,7 +96,9 @@ impl GroupStore {
         let mut cold = Vec::new();
         for operation in &batch.operations {
             if !is_own || self.id().is_global() {
-                for_each_key(operation, |key| cold.extend((!self.is_cached(key)).then(|| key.clone())));
+                let purpose =
+                    if matches!(operation, LogOperation::Rewrite(_)) { Purpose::Replay } else { Purpose::Change };
+                for_each_key(operation, |key| cold.extend((!self.is_cached_for(key, purpose)).then(|| key.clone())));
             }
             if let LogOperation::Sweep { limit, from, .. } = operation
                 && !is_own
@@ -126,19 +125,24 @@ impl GroupStore {
         }
     }
 
-    /// Reads the rows that a replay of the key reads.
-    fn touch_key(&self, key: &RecordKey, tier: Tier) -> Result<(), StoreError> {
-        let named = |value: &[u8]| decode_pointer(value).ok_or_else(|| self.envelope_rows(key, value));
-        let ended = |at| self.touch(&keys::expiry(at, key), tier, |value| self.rows_after_ended(key, at, value));
+    /// Reads the rows of a key.
+    fn touch_key(&self, key: &RecordKey, tier: Tier, purpose: Purpose) -> Result<(), StoreError> {
+        let envelopes = |record: &[u8]| match purpose {
+            Purpose::Replay => self.envelope_rows(key, record),
+            Purpose::Change => Ok(Vec::new()),
+        };
+        let named = |value: &[u8]| decode_pointer(value).ok_or_else(|| envelopes(value));
+        let ended =
+            |at| self.read_row_from(tier, &keys::expiry(at, key), |value| self.rows_after_ended(key, at, value));
         let further_rows = match self.hinted_expiry(key).map_or(Ok(None), ended)? {
-            None => match self.touch(&self.name_row(key), tier, named)? {
+            None => match self.read_row_from(tier, &self.name_row(key), named)? {
                 None => None,
                 Some(Ok(at)) => ended(at)?,
                 Some(Err(envelopes)) => Some(envelopes),
             },
             hinted => hinted,
         };
-        further_rows.transpose()?.iter().flatten().try_for_each(|row| self.touch(row, tier, |_| ()).map(drop))
+        further_rows.transpose()?.iter().flatten().try_for_each(|row| self.read_row_from(tier, row, |_| ()).map(drop))
     }
 
     /// The rows that have the response of a record which is stored by its expiry. Most have it in their own row.
@@ -156,16 +160,6 @@ impl GroupStore {
             return Ok(merged.completions().map(|(_, completion)| row(completion.envelope)).collect());
         }
         Ok(codec::record::decode(record)?.envelopes().map(row).collect())
-    }
-
-    fn touch<T>(&self, row: &[u8], tier: Tier, read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, StoreError> {
-        if let Tier::Disk = tier {
-            return self.read_row(row, read);
-        }
-        if let Ok(value) = self.current.recent().get(row) {
-            return Ok(value.map(read));
-        }
-        Ok(self.inner.db.get_pinned_cf_opt(&self.family()?, row, &CACHE_ONLY)?.as_deref().map(read))
     }
 
     async fn read_ahead(&self, read: impl FnOnce(&Self) -> Result<(), StoreError> + Send + 'static) -> Duration {

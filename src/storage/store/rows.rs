@@ -1,12 +1,35 @@
 //! Reads and writes the rows of a group: in its tables of recent rows first, and in RocksDB behind it.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{LazyLock, PoisonError};
 
 use bytes::Bytes;
-use rocksdb::ReadOptions;
+use rocksdb::{ReadOptions, ReadTier};
 
 use super::{GroupBatch, GroupStore, StoreError};
+
+/// How far a read may go for a row.
+#[derive(Clone, Copy)]
+pub(super) enum Tier {
+    /// The read fails if it needs a block that is not cached. So it reports a row as absent only if that is certain.
+    Cache,
+    Disk,
+}
+
+impl Tier {
+    fn options(self) -> &'static ReadOptions {
+        static DISK: LazyLock<ReadOptions> = LazyLock::new(ReadOptions::default);
+        static CACHE: LazyLock<ReadOptions> = LazyLock::new(|| {
+            let mut options = ReadOptions::default();
+            options.set_read_tier(ReadTier::BlockCache);
+            options
+        });
+        match self {
+            Self::Cache => &CACHE,
+            Self::Disk => &DISK,
+        }
+    }
+}
 
 impl GroupStore {
     /// Makes a batch visible at once. It is durable after the next flush; until then it can be applied again from the
@@ -47,11 +70,21 @@ impl GroupStore {
 
     /// Calls `read` on the value of a row, without a copy. It must not use the store.
     pub(super) fn read_row<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, StoreError> {
+        self.read_row_from(Tier::Disk, key, read)
+    }
+
+    /// The same, no further than a tier.
+    pub(super) fn read_row_from<T>(
+        &self,
+        tier: Tier,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, StoreError> {
         let miss = match self.current.recent().get(key) {
             Ok(value) => return Ok(value.map(read)),
             Err(miss) => miss,
         };
-        let stored = self.inner.db.get_pinned_cf(&self.family()?, key)?;
+        let stored = self.inner.db.get_pinned_cf_opt(&self.family()?, key, tier.options())?;
         if stored.is_none()
             && let Some(mut recent) = self.current.try_recent_mut()
             && recent.open_size() < self.inner.recent_bytes

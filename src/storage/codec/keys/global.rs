@@ -22,7 +22,8 @@ const ENTRY: u8 = 0xa2;
 /// Key of a merged record.
 #[must_use]
 pub fn record(key: &RecordKey) -> Vec<u8> {
-    let mut bytes = vec![RECORD];
+    let mut bytes = Vec::with_capacity(key.tenant.as_str().len() + key.key.as_str().len() + 2);
+    bytes.push(RECORD);
     push_name(key, &mut bytes);
     bytes
 }
