@@ -178,13 +178,7 @@ pub(crate) fn decode_entry(bytes: impl Into<Bytes>) -> Result<LogEntry, CodecErr
     let payload = match entry.payload.ok_or(CodecError::Field { what: WHAT, field: "payload" })? {
         pb::entry::Payload::Blank(_) => EntryPayload::Blank,
         pb::entry::Payload::Batch(encoded) => {
-            let batch = Arc::new(batch::decode(encoded)?);
-            EntryPayload::Normal(LoggedBatch {
-                batch,
-                encoded: Some(written),
-                received_at: clock::monotonic(),
-                traces: Vec::new(),
-            })
+            EntryPayload::Normal(LoggedBatch { encoded: Some(written), ..LoggedBatch::new(batch::decode(encoded)?) })
         }
         pb::entry::Payload::Membership(members) => EntryPayload::Membership(members_from(members)?),
     };

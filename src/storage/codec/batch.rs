@@ -28,6 +28,8 @@ use crate::storage::codec::traffic::{report_from, report_to};
 use crate::storage::codec::{self, CodecError, pb, required, wire};
 
 const WHAT: &str = "a log entry";
+/// Bytes of a log entry beside its operations, at most.
+const ENTRY_BYTES: usize = 64;
 
 /// Operations in one log entry, decided in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -215,6 +217,17 @@ impl LogOperation {
             Self::Rewrite(rewrites) => rewrites.iter().map(KeyRewrite::weight).sum(),
         }
     }
+
+    /// Bytes of the responses that the operation has in a log entry.
+    fn envelope_bytes(&self) -> usize {
+        if let Self::Key(operation) = self {
+            operation.envelope.len()
+        } else if let Self::Global(operation) = self {
+            operation.envelopes.iter().map(Bytes::len).sum()
+        } else {
+            0
+        }
+    }
 }
 
 fn payload_bytes(kind: &CommandKind) -> usize {
@@ -238,15 +251,26 @@ fn payload_bytes(kind: &CommandKind) -> usize {
 /// Encodes a batch. It has no format byte, since the surrounding entry has one.
 #[must_use]
 pub fn encode(batch: &Batch) -> Bytes {
-    // The weight of other operations is known only by encoding them.
-    let on_keys = batch.operations.iter().filter(|operation| matches!(operation, LogOperation::Key(_)));
-    let mut bytes = Vec::with_capacity(on_keys.map(LogOperation::weight).sum());
-    wire::number(&mut bytes, 1, batch.clock_unix_ms);
-    for operation in &batch.operations {
-        wire::nested(&mut bytes, 2, |to| direct::write_operation(to, operation));
-    }
-    wire::number(&mut bytes, 3, batch.is_dated.into());
+    let mut bytes = Vec::new();
+    write_batch(&mut bytes, batch);
     bytes.into()
+}
+
+/// Encodes the log entry that has a batch, equal to the message [`pb::Entry`]. Responses are copied once.
+#[must_use]
+pub(crate) fn encode_entry(id: &pb::LogId, batch: &Batch) -> Bytes {
+    let envelope_bytes = batch.operations.iter().map(LogOperation::envelope_bytes).sum();
+    let mut bytes = Vec::with_capacity(batch.operations.iter().map(LogOperation::weight).sum::<usize>() + ENTRY_BYTES);
+    bytes.push(codec::FORMAT);
+    wire::message(&mut bytes, 1, id);
+    wire::nested_of_about(&mut bytes, 3, envelope_bytes, |to| write_batch(to, batch));
+    bytes.into()
+}
+
+fn write_batch(to: &mut Vec<u8>, batch: &Batch) {
+    wire::number(to, 1, batch.clock_unix_ms);
+    batch.operations.iter().for_each(|operation| direct::write_operation(to, operation));
+    wire::number(to, 3, batch.is_dated.into());
 }
 
 /// Decodes a batch.

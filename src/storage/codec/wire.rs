@@ -46,26 +46,32 @@ pub(super) fn nonce(to: &mut Vec<u8>, field: u8, nonce: Option<&Nonce>) {
     bytes(to, field, nonce.map(Nonce::as_bytes).unwrap_or_default());
 }
 
-/// Writes a nested message.
+/// Writes a small nested message.
 pub(crate) fn message(to: &mut Vec<u8>, field: u8, message: &impl Message) {
     nested(to, field, |to| message.encode_raw(to));
 }
 
-/// Writes a nested message. Its length precedes it but is known only afterwards. If it needs more than the one byte
-/// that is reserved, the message is moved.
+/// Writes a nested message that is usually small.
 pub(super) fn nested(to: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>)) {
-    to.extend_from_slice(&[(field << 3) | LENGTH_DELIMITED, 0]);
+    nested_of_about(to, field, 0, write);
+}
+
+/// Writes a nested message. Its length precedes it but is known only afterwards. If that takes another number of bytes
+/// than `expected_bytes` would, the message is moved.
+pub(super) fn nested_of_about(to: &mut Vec<u8>, field: u8, expected_bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
+    to.push((field << 3) | LENGTH_DELIMITED);
+    let at = to.len();
+    varint(to, expected_bytes as u64);
     let start = to.len();
     write(to);
-    let length = to.len() - start;
-    if let (Ok(short @ 0..=0x7f), Some(place)) = (u8::try_from(length), to.get_mut(start - 1)) {
-        *place = short;
-        return;
+    let (end, length) = (to.len(), to.len() - start);
+    let due = at + prost::length_delimiter_len(length);
+    if due != start {
+        to.resize(end.max(due + length), 0);
+        to.copy_within(start..end, due);
+        to.truncate(due + length);
     }
-    let (end, added) = (to.len(), prost::length_delimiter_len(length) - 1);
-    to.resize(end + added, 0);
-    to.copy_within(start..end, start + added);
-    let (_, mut place) = to.split_at_mut(start - 1);
+    let (_, mut place) = to.split_at_mut(at);
     prost::encoding::encode_varint(length as u64, &mut place);
 }
 
@@ -77,4 +83,21 @@ fn varint(to: &mut Vec<u8>, mut value: u64) {
     }
     let [low, ..] = value.to_le_bytes();
     to.push(low);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nested_message_has_the_same_bytes_whatever_was_expected() {
+        let lengths = [0, 1, 127, 128, 16_383, 16_384, 2_097_152];
+        for (length, expected_bytes) in lengths.iter().flat_map(|length| lengths.map(|expected| (*length, expected))) {
+            let value: Vec<u8> = (0..=250).cycle().take(length).collect();
+            let (mut written, mut wanted) = (vec![7], vec![7]);
+            nested_of_about(&mut written, 3, expected_bytes, |to| to.extend_from_slice(&value));
+            prost::encoding::bytes::encode(3, &value, &mut wanted);
+            assert!(written == wanted, "{length} bytes in place of {expected_bytes}");
+        }
+    }
 }

@@ -47,7 +47,7 @@ pub(crate) struct GroupSizes {
 pub struct GroupBatch {
     /// The keys and values of all rows, concatenated, so that rows need no allocations of their own.
     bytes: Vec<u8>,
-    rows: Vec<RowLengths>,
+    rows: Vec<BatchRow>,
     /// Records and envelopes, which get their rows when the batch is written.
     pub(super) records: RecordChanges,
     /// It may replace or remove a payload or a secret. Every change counts, except those with which a key is added.
@@ -56,12 +56,20 @@ pub struct GroupBatch {
     held: Vec<HeldChange>,
 }
 
-/// Lengths of a row's key and value. Without a value the row is deleted.
-struct RowLengths {
+/// A row of a batch, with the length of its key.
+struct BatchRow {
     key: usize,
-    value: Option<usize>,
-    /// The row is known not to exist yet.
-    is_new: bool,
+    change: RowChange,
+}
+
+enum RowChange {
+    /// A value of this length follows the key. `is_new`: the row is known not to exist yet.
+    Put {
+        length: usize,
+        is_new: bool,
+    },
+    Share(Bytes),
+    Delete,
 }
 
 impl GroupBatch {
@@ -84,13 +92,19 @@ impl GroupBatch {
     /// Adds a row whose key and value are appended by closures.
     pub(super) fn write(&mut self, key: impl FnOnce(&mut Vec<u8>), value: impl FnOnce(&mut Vec<u8>)) {
         let key = self.append(key);
-        let value = self.append(value);
-        self.rows.push(RowLengths { key, value: Some(value), is_new: false });
+        let length = self.append(value);
+        self.rows.push(BatchRow { key, change: RowChange::Put { length, is_new: false } });
+    }
+
+    /// Adds a row with a large value, which is not copied.
+    pub(super) fn share(&mut self, key: &[u8], value: Bytes) {
+        self.bytes.extend_from_slice(key);
+        self.rows.push(BatchRow { key: key.len(), change: RowChange::Share(value) });
     }
 
     pub(super) fn remove(&mut self, key: impl FnOnce(&mut Vec<u8>)) {
         let key = self.append(key);
-        self.rows.push(RowLengths { key, value: None, is_new: false });
+        self.rows.push(BatchRow { key, change: RowChange::Delete });
     }
 
     fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> usize {
@@ -102,11 +116,14 @@ impl GroupBatch {
     /// Applies the rows in the order in which they were added.
     pub(super) fn apply_to(&self, recent: &mut RecentRows) {
         let mut rest = self.bytes.as_slice();
+        let mut take = |length: usize| rest.split_off(..length).expect("the bytes of each row were appended");
         for row in &self.rows {
-            let (key, after) = rest.split_at(row.key);
-            let (value, after) = after.split_at(row.value.unwrap_or_default());
-            rest = after;
-            recent.set(key, row.value.map(|_| value), row.is_new);
+            let key = take(row.key);
+            match &row.change {
+                RowChange::Put { length, is_new } => recent.set(key, Some(take(*length)), *is_new),
+                RowChange::Share(value) => recent.set_shared(key, value.clone()),
+                RowChange::Delete => recent.set(key, None, false),
+            }
         }
     }
 
@@ -133,7 +150,7 @@ impl GroupBatch {
         match (before.is_some_and(|record| record.active_grant().is_some()), after.active_grant().is_some()) {
             (false, true) => {
                 let key = self.append(|bytes| RecordRow::InProgress.append_key(key, bytes));
-                self.rows.push(RowLengths { key, value: Some(0), is_new: true });
+                self.rows.push(BatchRow { key, change: RowChange::Put { length: 0, is_new: true } });
             }
             (true, false) => self.delete_part(key, RecordRow::InProgress),
             (true, true) | (false, false) => {}

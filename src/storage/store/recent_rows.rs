@@ -49,7 +49,17 @@ pub(super) struct SpareTable(Mutex<Option<Table>>);
 struct Table {
     /// Keys and values, including replaced values, in one allocation.
     bytes: Vec<u8>,
+    /// Large values, which are not copied, and their size. They keep their log entries in memory, which have about the
+    /// size of the rows that they write.
+    shared: Vec<Bytes>,
+    shared_bytes: usize,
     rows: HashTable<Row>,
+}
+
+/// Where the value of a row is in its table.
+enum Place {
+    Copied(Range<usize>),
+    Shared(usize),
 }
 
 struct Row {
@@ -58,7 +68,7 @@ struct Row {
     /// The first byte of the key, by which a scan skips the other kinds of rows without reading their keys.
     kind: u8,
     /// `None`: the row does not exist.
-    value: Option<Range<usize>>,
+    value: Option<Place>,
     /// Whether RocksDB or an older table may have a row with this key, which a deletion has to remove.
     may_be_stored: bool,
 }
@@ -96,8 +106,20 @@ impl RecentRows {
 
     /// Writes a row, or deletes it. `is_new`: the caller knows that it does not exist.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_new: bool) {
-        let (hash, Table { bytes, rows }) = (self.hasher.hash_one(key), &mut self.open);
-        let value = value.map(|value| append(bytes, value));
+        let value = value.map(|value| Place::Copied(append(&mut self.open.bytes, value)));
+        self.place(key, value, is_new);
+    }
+
+    /// Writes a row without a copy of its value.
+    pub(super) fn set_shared(&mut self, key: &[u8], value: Bytes) {
+        let place = Place::Shared(self.open.shared.len());
+        self.open.shared_bytes += value.len();
+        self.open.shared.push(value);
+        self.place(key, Some(place), false);
+    }
+
+    fn place(&mut self, key: &[u8], value: Option<Place>, is_new: bool) {
+        let (hash, Table { bytes, rows, .. }) = (self.hasher.hash_one(key), &mut self.open);
         match rows.find_mut(hash, |row| slice(bytes, &row.key) == key) {
             Some(row) => row.value = value,
             None => self.open.insert(hash, key, value, !is_new),
@@ -197,7 +219,8 @@ impl SealedTable {
 impl SpareTable {
     /// Keeps memory for about `kept_bytes` of rows, unless the table is still being read.
     pub(super) fn keep(&self, written: Arc<SealedTable>, kept_bytes: usize) {
-        let Some(SealedTable { mut table, .. }) = Arc::into_inner(written) else { return };
+        let Some(SealedTable { table, .. }) = Arc::into_inner(written) else { return };
+        let mut table = Table { bytes: table.bytes, rows: table.rows, ..Table::default() };
         table.rows.clear();
         table.rows.shrink_to(kept_bytes / size_of::<Row>() / 2, |row| row.hash);
         table.bytes.clear();
@@ -219,14 +242,17 @@ impl Table {
     }
 
     fn value(&self, row: &Row) -> Option<&[u8]> {
-        row.value.as_ref().map(|value| slice(&self.bytes, value))
+        Some(match row.value.as_ref()? {
+            Place::Copied(range) => slice(&self.bytes, range),
+            Place::Shared(index) => self.shared.get(*index).expect("values are removed only together with all rows"),
+        })
     }
 
     fn size(&self) -> usize {
-        self.bytes.len().saturating_add(self.rows.len().saturating_mul(size_of::<Row>()))
+        self.bytes.len() + self.shared_bytes + self.rows.len() * size_of::<Row>()
     }
 
-    fn insert(&mut self, hash: u64, key: &[u8], value: Option<Range<usize>>, may_be_stored: bool) {
+    fn insert(&mut self, hash: u64, key: &[u8], value: Option<Place>, may_be_stored: bool) {
         let row = Row { hash, key: append(&mut self.bytes, key), kind: kind_of(key), value, may_be_stored };
         self.rows.insert_unique(hash, row, |row| row.hash);
     }

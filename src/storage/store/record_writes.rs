@@ -155,11 +155,9 @@ impl<'a> RecordWriter<'a> {
         if stored.is_some() && expires_at != stored_at {
             self.store.note_departure(key, record.is_none());
         }
-        let written = changes.envelopes.iter().map(|new| (new.digest, &new.bytes[..], new.is_new));
+        let written = changes.envelopes.iter().map(|new| (new.digest, &new.bytes, new.is_new));
         let mut to_attach = None;
-        for (digest, envelope, is_new) in
-            written.chain(carried.iter().map(|(digest, bytes)| (*digest, &bytes[..], true)))
-        {
+        for (digest, envelope, is_new) in written.chain(carried.iter().map(|(digest, bytes)| (*digest, bytes, true))) {
             let is_answer = expires_at.is_some() && answer == Some(digest);
             if is_answer && (is_new || !self.store.has_row(&keys::envelope(key, &digest))?) {
                 to_attach = Some((digest, envelope));
@@ -221,14 +219,13 @@ impl<'a> RecordWriter<'a> {
         Ok(Some((digest, envelope)))
     }
 
-    fn put_ended(&mut self, key: &RecordKey, at: LogTime, record: &[u8], answer: Option<(Digest, &[u8])>) {
+    fn put_ended(&mut self, key: &RecordKey, at: LogTime, record: &[u8], answer: Option<(Digest, &Bytes)>) {
         let answer = answer.map(|(digest, envelope)| {
             let is_large = envelope.len() > limits::MAX_INLINE_ANSWER_BYTES;
             if is_large {
-                let row = by_expiry::large_answer(at, key, &digest);
-                self.batch.write(|bytes| bytes.extend(row), |bytes| bytes.extend_from_slice(envelope));
+                self.batch.share(&by_expiry::large_answer(at, key, &digest), envelope.clone());
             }
-            AttachedAnswer { digest, inline: (!is_large).then_some(envelope) }
+            AttachedAnswer { digest, inline: (!is_large).then_some(&envelope[..]) }
         });
         let row = EndedRow { record, answer };
         self.batch.write(|bytes| RecordRow::Expiry(at).append_key(key, bytes), |bytes| row.encode_to(bytes));

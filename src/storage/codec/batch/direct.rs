@@ -1,17 +1,18 @@
 //! Encodes operations directly to bytes, equal to those of the message [`pb::Operation`]. Nearly all are a Reserve or a
 //! Complete, and building their messages first would copy each part.
 
-use prost::Message as _;
-
 use super::{KeyOperation, LogOperation, operation_to};
 use crate::rules::reservation::command::{CommandKind, Doubt};
 use crate::storage::codec::pb;
 use crate::storage::codec::record::{terms_to, token_to};
 use crate::storage::codec::registration::homing_to;
 use crate::storage::codec::story::{worker_to, write_request};
-use crate::storage::codec::wire::{bytes, fingerprint, message, nested, nonce, number, present};
+use crate::storage::codec::wire::{bytes, fingerprint, message, nested_of_about, nonce, number, present};
 
-/// Appends the fields of an operation to `to`.
+/// The field of [`pb::Batch`] that has the operations.
+const OPERATIONS: u8 = 2;
+
+/// Appends an operation as a field of its batch.
 pub(super) fn write_operation(to: &mut Vec<u8>, operation: &LogOperation) {
     if let LogOperation::Key(on_key) = operation {
         if let CommandKind::Reserve(reserve) = &on_key.command.kind {
@@ -47,19 +48,21 @@ pub(super) fn write_operation(to: &mut Vec<u8>, operation: &LogOperation) {
             });
         }
     }
-    operation_to(operation).encode_raw(to);
+    prost::encoding::message::encode(OPERATIONS.into(), &operation_to(operation), to);
 }
 
 fn write_key_command(to: &mut Vec<u8>, operation: &KeyOperation, field: u8, write_kind: impl FnOnce(&mut Vec<u8>)) {
-    nested(to, 1, |to| {
+    let envelope_bytes = operation.envelope.len();
+    let write_command = |to: &mut Vec<u8>| {
         bytes(to, 1, operation.key.tenant.as_str().as_bytes());
         bytes(to, 2, operation.key.key.as_str().as_bytes());
         bytes(to, 3, operation.home.as_str().as_bytes());
         number(to, 4, operation.command.epoch.0);
-        nested(to, field, write_kind);
+        nested_of_about(to, field, envelope_bytes, write_kind);
         number(to, 14, homing_to(operation.homing) as u64);
         number(to, 15, operation.registration.unwrap_or_default());
-    });
+    };
+    nested_of_about(to, OPERATIONS, envelope_bytes, |to| nested_of_about(to, 1, envelope_bytes, write_command));
 }
 
 pub(super) const fn doubt_to(doubt: Doubt) -> pb::Doubt {
