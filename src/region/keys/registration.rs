@@ -17,12 +17,11 @@ use crate::region::failure::{Cause, Certainty, Failure, RETRY, overloaded};
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::keys::placement::KeyTraces;
 use crate::region::keys::voter::Voter;
-use crate::region::partition::global_view::GlobalView;
 use crate::region::partition::remote_voters::{VoterReply, request_to};
 use crate::rules::multi_region::attempt::GrantScope;
 use crate::rules::multi_region::electorate::{Majority, Quorum};
 use crate::rules::multi_region::poll::{Tally, VoteFailure, VoteResult};
-use crate::rules::multi_region::registration::{MergedTrace, Origin, Purpose, VoteRequest};
+use crate::rules::multi_region::registration::{Ballot, MergedTrace, Origin, Purpose, VoteRequest};
 use crate::rules::multi_region::steps::DeadEnd;
 use crate::rules::reservation::presume::Intent;
 use crate::rules::reservation::record::OnLapse;
@@ -33,7 +32,8 @@ impl LeaderCall<'_> {
         self.past.is_registered() && self.scope != GrantScope::Local && self.registration.is_none()
     }
 
-    /// Asks the regions for their votes once. If it wins, the call may propose one grant.
+    /// Asks the regions for their votes once. If it wins, the call may propose one grant. `is_busy`: the node lacks
+    /// processor time.
     ///
     /// The registration gets its number after the read, and is never proposed with a later read. The own vote stands
     /// for a range of numbers, so one that began again below a revoked registration would let that grant the key with
@@ -45,6 +45,7 @@ impl LeaderCall<'_> {
         &mut self,
         key: &RecordKey,
         intent: Option<Intent>,
+        is_busy: bool,
         until: Monotonic,
     ) -> Result<VoteResult, Failure> {
         let traces = self.voter()?.read(key)?;
@@ -55,7 +56,9 @@ impl LeaderCall<'_> {
         let purpose = Purpose::Register { number: running.registration.number };
         let holds = intent.as_ref().is_some_and(|intent| intent.terms.on_lapse == OnLapse::Hold);
         let request = VoteRequest { intent, ..self.request(purpose) };
-        let result = self.poll(key, traces, request, until).await.map_err(into_definite)?;
+        let partitions = usize::from(self.partition.group.store().partition_count().get().get());
+        let is_busy = is_busy && self.leader.registrations.count() > limits::LIGHT_REGISTRATIONS.div_ceil(partitions);
+        let result = self.poll(key, traces, request, is_busy, until).await.map_err(into_definite)?;
         result.add_to(&mut self.past);
         self.registration = matches!(result, VoteResult::Won(_)).then_some(running);
         if holds && self.registration.is_some() {
@@ -71,7 +74,7 @@ impl LeaderCall<'_> {
     pub(crate) async fn register(&mut self, key: &RecordKey, until: Monotonic) -> Result<(), Failure> {
         let intent = self.intent_of_claim(key)?;
         for _ in 0..limits::MAX_RESERVE_RETRIES {
-            let end = match self.ask_for_votes(key, intent.clone(), until).await? {
+            let end = match self.ask_for_votes(key, intent.clone(), false, until).await? {
                 VoteResult::Won(_) => return Ok(()),
                 VoteResult::Insist | VoteResult::Outdated => continue,
                 VoteResult::Elsewhere(origin) => DeadEnd::Votes(VoteFailure::Split(origin.home)),
@@ -92,7 +95,7 @@ impl LeaderCall<'_> {
         self.confirm_read().await?;
         for _ in 0..limits::MAX_RESERVE_RETRIES {
             let traces = self.voter()?.read(key)?;
-            let result = self.poll(key, traces, self.request(Purpose::Inquire), until).await?;
+            let result = self.poll(key, traces, self.request(Purpose::Inquire), false, until).await?;
             result.add_to(&mut self.past);
             match result {
                 VoteResult::Won(_) | VoteResult::Failed(_) => return Ok(None),
@@ -110,6 +113,7 @@ impl LeaderCall<'_> {
         key: &RecordKey,
         mut traces: KeyTraces,
         request: VoteRequest,
+        is_busy: bool,
         until: Monotonic,
     ) -> Result<VoteResult, Failure> {
         let voter = self.voter()?;
@@ -126,7 +130,7 @@ impl LeaderCall<'_> {
         homes.get(&self.home).and_then(|home| home.voting_in(request.epoch)).ok_or_else(|| self.epoch_changed())?;
         let quorum = Quorum::new(homes.values());
         let until = until.min(clock::monotonic().plus(Duration::from_millis(limits::REGISTRATION_TIMEOUT_MS)));
-        let majority = voter.view.ask_voters(&quorum, key, &request, &mut tally, until).await;
+        let majority = voter.ask_others(&quorum, (key, &request), &mut tally, is_busy, until).await;
         if majority != Majority::Full {
             // A grant may have been merged during the round trip.
             traces.merged = MergedTrace::of(self.partition.merged_record(key)?.as_ref());
@@ -161,39 +165,55 @@ pub(super) fn give_up(end: DeadEnd) -> Failure {
     }
 }
 
-impl GlobalView {
-    /// Asks all other voters at once, and counts their ballots until enough have agreed.
-    async fn ask_voters(
+impl Voter<'_> {
+    /// Asks the other voters, and counts their ballots until enough have agreed. A leader that `is_busy` begins with the
+    /// fastest, and asks the rest as soon as one of those does not agree or is late. Any other asks all at once.
+    async fn ask_others(
         &self,
         quorum: &Quorum<'_>,
-        key: &RecordKey,
-        request: &VoteRequest,
+        (key, request): (&RecordKey, &VoteRequest),
         tally: &mut Tally,
+        is_busy: bool,
         mut until: Monotonic,
     ) -> Majority {
-        let group = self.replica.group();
-        let request = &request_to(key, request);
-        let deadline = until;
-        let members = &group.members();
-        let others = quorum.voters().into_iter().filter(|region| **region != self.own_region);
-        let ask = |region| async move {
-            (region, self.voters.ask((region, group.partition()), members, request, deadline).await)
-        };
-        let mut asked: FuturesUnordered<_> = others.map(ask).collect();
+        let Self { view, leader, .. } = *self;
+        let (request, deadline, begun) = (&request_to(key, request), until, clock::monotonic());
+        let ask =
+            |region| async move { (region, view.voters.ask(region, view.replica.group(), request, deadline).await) };
+        let choice = is_busy.then(|| leader.first_voters.choose(begun)).flatten();
+        // Half of the call's time is left for the rest.
+        let late = choice.as_ref().map_or(until, |choice| begun.plus(choice.patience.min(until.since(begun) / 2)));
+        let others = quorum.voters().into_iter().filter(|region| **region != view.own_region);
+        let (first, mut rest): (Vec<_>, Vec<_>) =
+            others.partition(|region| choice.as_ref().is_none_or(|choice| choice.regions.contains(region)));
+        let mut asked: FuturesUnordered<_> = first.into_iter().map(ask).collect();
         loop {
-            let majority = quorum.majority(&tally.agreed);
+            let (majority, now) = (quorum.majority(&tally.agreed), clock::monotonic());
             match majority {
-                Majority::Full => return majority,
+                Majority::Full => {
+                    if choice.is_none() {
+                        leader.first_voters.record(&tally.agreed, now.since(begun), now);
+                    }
+                    return majority;
+                }
                 Majority::Missing if tally.elsewhere().is_none() => {}
                 // The call has a way on, so it does not wait for long for a region that may be lost.
                 Majority::Missing | Majority::ExceptLost => {
-                    until = until.min(clock::monotonic().plus(Duration::from_millis(limits::VOTE_TIMEOUT_MS)));
+                    until = until.min(now.plus(Duration::from_millis(limits::VOTE_TIMEOUT_MS)));
                 }
             }
-            match tokio::time::timeout(until.since(clock::monotonic()), asked.next()).await {
+            let wait = if rest.is_empty() { until } else { until.min(late) }.since(now);
+            match tokio::time::timeout(wait, asked.next()).await {
                 Ok(Some((region, Some(VoterReply { ballot, earlier_votes })))) => {
+                    if !matches!(ballot, Ballot::Yes(_)) {
+                        asked.extend(rest.drain(..).map(ask));
+                    }
                     tally.count(region, ballot);
                     tally.earlier_votes.extend(earlier_votes);
+                }
+                Ok(Some((_, None)) | None) | Err(_) if !rest.is_empty() => {
+                    leader.first_voters.forget();
+                    asked.extend(rest.drain(..).map(ask));
                 }
                 Ok(Some((_, None))) => {}
                 Ok(None) | Err(_) => return majority,

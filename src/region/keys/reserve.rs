@@ -338,7 +338,8 @@ impl<'a> ReserveRun<'a> {
             terms: self.terms.policy.terms,
             at: self.partition.date(),
         });
-        let result = served.ask_for_votes(&self.call.key, intent, self.until).await?;
+        let is_busy = self.service.admission.replays.is_on();
+        let result = served.ask_for_votes(&self.call.key, intent, is_busy, self.until).await?;
         Ok(Continue(Finding::Voted(result)))
     }
 

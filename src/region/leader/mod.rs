@@ -1,6 +1,7 @@
 //! The term in which this node leads a partition, and everything that belongs to it. A [`PartitionLeader`] is made when
 //! the node begins to lead and dropped when it stops, so nothing of one term reaches the next.
 
+pub(super) mod first_voters;
 pub(super) mod grant_leases;
 pub(super) mod home_leases;
 pub(super) mod key_watchers;
@@ -21,6 +22,7 @@ use crate::consensus::raft::Leadership;
 use crate::consensus::state_machine::{ApplyHooks, ChangedKey};
 use crate::region::admission::overload::GrantGate;
 use crate::region::failure::{Cause, Failure};
+use crate::region::leader::first_voters::FirstVoters;
 use crate::region::leader::grant_leases::GrantLeases;
 use crate::region::leader::home_leases::HomeLeases;
 use crate::region::leader::key_watchers::KeyWatchers;
@@ -46,6 +48,8 @@ pub(crate) struct PartitionLeader {
     pub(crate) home_leases: HomeLeases,
     /// The registrations that calls work on.
     pub(crate) registrations: Registrations,
+    /// The regions that they ask first.
+    pub(crate) first_voters: FirstVoters,
     /// What other regions lack, by home.
     pub(crate) lags: ReplicationLags,
     /// The spans of recorded calls that end when other regions have their change.

@@ -52,6 +52,11 @@ impl Registrations {
         self.lock().get(&registration.home).is_some_and(|numbers| numbers.running.contains(&registration.number))
     }
 
+    /// The number of running registrations.
+    pub(crate) fn count(&self) -> usize {
+        self.lock().values().map(|numbers| numbers.running.len()).sum()
+    }
+
     /// The number below which no registration of a home runs, or begins later. `unused` as for `begin`.
     pub(crate) fn first_running(&self, home: &HomeId, unused: u64) -> u64 {
         let first = self.lock().get(home).and_then(|numbers| numbers.running.first().copied());

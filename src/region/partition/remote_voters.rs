@@ -12,7 +12,7 @@ use crate::base::peer_proto::v1::{
 };
 use crate::consensus::peers::Peers;
 use crate::consensus::peers::forward_stream::{ForwardError, PeerStreams};
-use crate::consensus::raft::{Membership, NodeId};
+use crate::consensus::raft::{Group, NodeId};
 use crate::rules::multi_region::registration::{Agreement, Ballot, Origin, Purpose, Registration, Vote, VoteRequest};
 use crate::rules::multi_region::vote_table::VotePage;
 use crate::storage::codec::registration::{
@@ -69,12 +69,12 @@ impl RemoteVoters {
     /// Asks a region for its vote on a key. `None` as in [`Self::call`].
     pub(crate) async fn ask(
         &self,
-        voter: (&RegionName, PartitionId),
-        members: &Membership,
+        region: &RegionName,
+        global: &Group,
         request: &KeyVoteRequest,
         until: Monotonic,
     ) -> Option<VoterReply> {
-        let answer = self.call(voter, members, || operate::What::KeyVote(request.clone()), until).await;
+        let answer = self.call(region, global, || operate::What::KeyVote(request.clone()), until).await;
         let Some(operated::What::Ballot(message)) = answer else { return None };
         let ballot = ballot_from(&message)?;
         Some(VoterReply { ballot, earlier_votes: votes_from(message.earlier_votes)? })
@@ -84,29 +84,28 @@ impl RemoteVoters {
     pub(crate) async fn list_votes(
         &self,
         region: &RegionName,
-        members: &Membership,
+        global: &Group,
         query: &VoteQuery,
         until: Monotonic,
     ) -> Option<VotePage> {
         let request = || operate::What::ListVotes(query_to(query));
-        let answer = self.call((region, query.partition), members, request, until).await;
+        let answer = self.call(region, global, request, until).await;
         let Some(operated::What::Votes(page)) = answer else { return None };
         page.keys.into_iter().map(|key| Some((key_from(key.name).ok()?, votes_from(key.votes)?))).collect()
     }
 
-    /// Calls a region, whose nodes are among the `members` of the partition's global group. `None` if it has not
+    /// Calls a region, whose nodes are members of the partition's `global` group. `None` if it has not
     /// answered by `until`, and at once if none of its nodes accepts a connection.
     async fn call(
         &self,
-        (region, partition): (&RegionName, PartitionId),
-        members: &Membership,
+        region: &RegionName,
+        global: &Group,
         request: impl Fn() -> operate::What,
         until: Monotonic,
     ) -> Option<operated::What> {
-        let hints = &self.peers.leader_hints;
+        let (hints, partition) = (&self.peers.leader_hints, global.partition());
         loop {
-            let nodes = members.nodes.iter().filter(|(_, at)| at.region == region.as_str());
-            let mut left: Vec<NodeId> = nodes.map(|(node_id, _)| *node_id).collect();
+            let mut left = global.nodes_in(region);
             let mut is_up = false;
             while !left.is_empty() {
                 let leader =

@@ -106,10 +106,9 @@ impl Partition {
         if epochs.is_empty() {
             return Ok(DoubtPage::default());
         }
-        let members = view.replica.group().members();
         let until = until.min(clock::monotonic().plus(Duration::from_millis(limits::REGISTRATION_TIMEOUT_MS)));
         let query = VoteQuery { partition: self.id(), epochs, after };
-        let ask = |region| view.voters.list_votes(region, &members, &query, until);
+        let ask = |region| view.voters.list_votes(region, view.replica.group(), &query, until);
         let answers = join_all(voters.iter().map(ask)).await;
         let silent = voters.into_iter().zip(&answers).filter(|(_, answer)| answer.is_none());
         let gaps = silent.map(|(region, _)| Gap::NoVotes(region)).collect();

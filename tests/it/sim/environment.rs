@@ -53,6 +53,8 @@ thread_local! {
     static SLOW_DISKS: RefCell<BTreeMap<String, Duration>> = const { RefCell::new(BTreeMap::new()) };
     /// How long the read of a key takes, for the hosts that have none in their cache.
     static SLOW_READS: RefCell<BTreeMap<String, Duration>> = const { RefCell::new(BTreeMap::new()) };
+    /// For how long the processes of single hosts have stood still so far.
+    static PAUSES: RefCell<BTreeMap<String, Duration>> = const { RefCell::new(BTreeMap::new()) };
     /// The name of each host that was started.
     static HOSTS: RefCell<Vec<(tokio::runtime::Id, String)>> = const { RefCell::new(Vec::new()) };
     /// The syncs of all logs so far.
@@ -89,6 +91,11 @@ pub(super) fn at(now: Duration) {
 /// Moves all wall clocks of this thread forward. Monotonic clocks and timers are not affected.
 pub(super) fn skip(time: Duration) {
     SKIPPED.set(SKIPPED.get() + time);
+}
+
+/// Moves the monotonic clock of a host forward, so that all its running timers seem late.
+pub(super) fn pause(host: String, time: Duration) {
+    PAUSES.with_borrow_mut(|pauses| *pauses.entry(host).or_default() += time);
 }
 
 /// Sets the error of the monotonic clock of the node that starts here, in millionths.
@@ -231,7 +238,7 @@ struct Turmoil;
 
 impl SimulatedMachine for Turmoil {
     fn uptime(&self) -> Duration {
-        let now = NOW.get().unwrap_or_default();
+        let now = NOW.get().unwrap_or_default() + PAUSES.with_borrow(own_duration).unwrap_or_default();
         let rate = rate();
         let wrong = now / 1_000_000 * rate.unsigned_abs();
         if rate < 0 { UPTIME + now - wrong } else { UPTIME + now + wrong }

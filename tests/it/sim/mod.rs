@@ -7,7 +7,7 @@
 //! | `regions`, `operator` | what a scenario asks of a cluster, and does to it |
 //! | `workload`, `orders`, `services` | three loads: every call of the API at random; new orders that must succeed; services that fail |
 //! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries`, `held_clock` | scenarios, mostly of one region |
-//! | `scenarios`, `founding`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
+//! | `scenarios`, `founding`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `busy_leaders`, `growth`, `erasure` | scenarios of several regions |
 //! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
 //! | `absences` | a node or region returns, within the kept log and beyond it |
 //! | `addresses`, `strangers`, `verdicts`, `corrections` | nodes at new addresses; mistaken restores and other clusters; wrong verdicts, and their correction |
@@ -21,6 +21,7 @@
 mod absences;
 mod addresses;
 mod bursts;
+mod busy_leaders;
 mod checker;
 mod corrections;
 mod deliveries;

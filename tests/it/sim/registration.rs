@@ -376,7 +376,7 @@ fn soak_ten_thousand_keys_that_all_regions_receive_at_once() -> anyhow::Result<(
 }
 
 /// The gauge of the votes that a node stores.
-async fn votes(world: &World, node: u64) -> anyhow::Result<u128> {
+pub(super) async fn votes(world: &World, node: u64) -> anyhow::Result<u128> {
     let page = String::from_utf8(http::get(world.api(node)?, "/metrics").await?.body)?;
     let samples = page.lines().filter(|line| line.split(['{', ' ']).next() == Some("holdfast_votes"));
     let counts: Vec<u128> = samples.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect();
