@@ -16,7 +16,7 @@ mod runs;
 mod term_boundaries;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -119,6 +119,7 @@ pub struct Peers {
     runs: Arc<RunTracker>,
     mismatch_notices: Mutex<LogThrottle>,
     commit_delay: CommitDelay,
+    is_overloaded: AtomicBool,
     pub(crate) leader_hints: LeaderHints,
 }
 
@@ -188,6 +189,7 @@ impl Peers {
             runs: Arc::new(runs),
             mismatch_notices,
             commit_delay: CommitDelay::default(),
+            is_overloaded: AtomicBool::default(),
             leader_hints: LeaderHints::default(),
         })
     }
@@ -211,6 +213,15 @@ impl Peers {
     #[must_use]
     pub(crate) fn commit_delay(&self) -> &CommitDelay {
         &self.commit_delay
+    }
+
+    /// Whether new grants queue up while this node lacks processor time. Its groups then send fewer messages.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.is_overloaded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_overloaded(&self, is_overloaded: bool) {
+        self.is_overloaded.store(is_overloaded, Ordering::Relaxed);
     }
 
     /// The TLS of connections from and to other nodes.

@@ -1,7 +1,6 @@
 //! The services that a region hands out.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::region::Region;
 use crate::region::admin::audit::AuditLogs;
@@ -51,7 +50,7 @@ impl Region {
     /// Whether new grants queue up while the node lacks processor time. Neither a slow disk nor distant regions cause
     /// both, and refusals deal with those: they are prompt, and keep the order of severities and tenants.
     pub(crate) fn is_behind(&self) -> bool {
-        self.keys.admission.is_behind.load(Ordering::Relaxed)
+        self.peers.is_overloaded()
     }
 
     /// Lists and watches of a tenant's keys.

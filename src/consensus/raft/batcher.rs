@@ -231,7 +231,8 @@ async fn serve(
         if let Some(writer) = first.take_if(|_| turn.is_some()) {
             // The first poll hands the batch to openraft, also if the task has used up its budget, so batches enter the
             // log in the order in which they were begun. The streams of other regions rely on that order.
-            let mut writing = Box::pin(unconstrained(write(&raft, &peers, writer).inspect(move |_| drop(turn))));
+            let writing = write(&raft, &peers, writer, pace.not_before.borrow().is_some());
+            let mut writing = Box::pin(unconstrained(writing.inspect(move |_| drop(turn))));
             if std::future::poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await.is_pending() {
                 writes.push(writing);
             }
@@ -257,13 +258,13 @@ async fn wait_until_deposed(leadership: &mut watch::Receiver<Leadership>) -> Opt
 }
 
 /// Commits a batch, and gives its proposers their replies. Returns how long that took.
-async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, writer: BatchWriter) -> Duration {
+async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, writer: BatchWriter, has_waited: bool) -> Duration {
     let (operations, traces) = writer.seal();
     let voters: Vec<u64> = raft.voter_ids().collect();
     let clock_unix_ms = peers.bounded_clock_unix_ms(&voters);
     let batch =
         Batch { clock_unix_ms, is_dated: clock_unix_ms > 0 && peers.recorded_version().has_dates(), operations };
-    let batch = LoggedBatch { traces, ..LoggedBatch::new(batch) };
+    let batch = LoggedBatch { traces, is_unhurried: has_waited && peers.is_overloaded(), ..LoggedBatch::new(batch) };
     let begun = clock::monotonic();
     let outcome = match timeout(PROPOSE_TIMEOUT, raft.client_write(batch)).await {
         Ok(Ok(response)) => {

@@ -15,12 +15,23 @@ use tokio::time::timeout;
 
 use crate::base::clock::{self, BEAT};
 use crate::consensus::raft::types::{LogEntry, Types};
+use crate::rules::multi_region::GlobalCommand;
 use crate::storage::codec::batch::LogOperation;
 
 /// How much later a follower may apply the change of a key. Until it has, it forwards replays to the leader.
 const KEY_PATIENCE: Duration = Duration::from_millis(10);
 
 type Request = AppendEntriesRequest<Types>;
+
+/// How long the notice of an entry's commit may wait, from the shortest on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Patience {
+    None,
+    /// Until the next multiple of this period, at which the notices of other groups leave too.
+    Period(Duration),
+    /// A whole beat. An overloaded leader writes on multiples of its period, so the next entry would just miss such a notice.
+    Beat,
+}
 
 /// The requests of `input`, without the notices that another request follows in time.
 pub(super) fn hold_back(input: impl Stream<Item = Request> + Send + Unpin + 'static) -> BoxStream<'static, Request> {
@@ -33,13 +44,13 @@ pub(super) fn hold_back(input: impl Stream<Item = Request> + Send + Unpin + 'sta
 
 /// The index and the patience of each entry that was sent, but not announced as committed.
 #[derive(Default)]
-struct Unannounced(VecDeque<(u64, Duration)>);
+struct Unannounced(VecDeque<(u64, Patience)>);
 
 impl Unannounced {
     async fn next_request(&mut self, input: &mut (impl Stream<Item = Request> + Unpin)) -> Option<Request> {
         let mut request = input.next().await?;
-        while let Some(period) = self.patience_with(&request)
-            && let Ok(Some(later)) = timeout(clock::until_beat(period), input.next()).await
+        while let Some(pause) = self.pause_of(&request)
+            && let Ok(Some(later)) = timeout(pause, input.next()).await
         {
             request = later;
         }
@@ -50,27 +61,36 @@ impl Unannounced {
     }
 
     /// How long a request may wait. `None` if it has to leave at once.
-    fn patience_with(&self, request: &Request) -> Option<Duration> {
+    fn pause_of(&self, request: &Request) -> Option<Duration> {
         let committed = request.leader_commit.filter(|_| request.entries.is_empty())?.index;
         let announced = self.0.iter().filter(|(index, _)| *index <= committed);
-        announced.map(|(_, patience)| *patience).min().filter(|patience| !patience.is_zero())
+        match announced.map(|(_, patience)| *patience).min()? {
+            Patience::None => None,
+            Patience::Period(period) => Some(clock::until_beat(period)),
+            Patience::Beat => Some(BEAT),
+        }
     }
 }
 
-/// How much later a follower may apply an entry. Only the leader decides by votes. A call may be waiting on the follower
-/// for any operation that concerns no key.
-fn patience(entry: &LogEntry) -> Duration {
-    let EntryPayload::Normal(logged) = &entry.payload else { return Duration::ZERO };
+/// How much later a follower may apply an entry. Only the leader decides by votes, and a follower that lacks the change of
+/// a key forwards its replays. A call or a home lease may be waiting on the follower for any other operation, and for an
+/// urgent batch of a stream.
+fn patience(entry: &LogEntry) -> Patience {
+    let EntryPayload::Normal(logged) = &entry.payload else { return Patience::None };
     let of_operation = |operation: &LogOperation| {
-        if matches!(operation, LogOperation::Registration(_)) {
-            BEAT
+        let usual = if matches!(operation, LogOperation::Registration(_)) {
+            Patience::Period(BEAT)
         } else if matches!(operation, LogOperation::Key(_)) {
-            KEY_PATIENCE
+            Patience::Period(KEY_PATIENCE)
+        } else if matches!(operation, LogOperation::Global(global) if matches!(global.command, GlobalCommand::Ship(_)))
+        {
+            Patience::None
         } else {
-            Duration::ZERO
-        }
+            return Patience::None;
+        };
+        if logged.is_unhurried { Patience::Beat } else { usual }
     };
-    logged.batch.operations.iter().map(of_operation).min().unwrap_or_default()
+    logged.batch.operations.iter().map(of_operation).min().unwrap_or(Patience::None)
 }
 
 #[cfg(test)]
@@ -97,16 +117,18 @@ mod tests {
     }
 
     /// The number of entries in what is sent next, after an entry 1 with this patience.
-    async fn next_entries(patience: Duration, requests: &[&[u64]]) -> usize {
+    async fn next_entries(patience: Patience, requests: &[&[u64]]) -> usize {
         let mut input = stream::iter(requests.iter().map(|indexes| request(indexes))).chain(stream::pending());
         Unannounced([(1, patience)].into()).next_request(&mut input).await.unwrap().entries.len()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_notice_waits_for_the_next_entry_as_long_as_its_entries_allow() {
-        assert_eq!(next_entries(BEAT, &[&[], &[2]]).now_or_never(), Some(1));
-        assert_eq!(next_entries(Duration::ZERO, &[&[], &[2]]).now_or_never(), Some(0));
-        assert_eq!(next_entries(BEAT, &[&[]]).now_or_never(), None);
-        assert_eq!(timeout(BEAT, next_entries(BEAT, &[&[]])).await, Ok(0));
+        assert_eq!(next_entries(Patience::None, &[&[], &[2]]).now_or_never(), Some(0));
+        for patience in [Patience::Period(BEAT), Patience::Beat] {
+            assert_eq!(next_entries(patience, &[&[], &[2]]).now_or_never(), Some(1));
+            assert_eq!(next_entries(patience, &[&[]]).now_or_never(), None);
+            assert_eq!(timeout(BEAT, next_entries(patience, &[&[]])).await, Ok(0));
+        }
     }
 }

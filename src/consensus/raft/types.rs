@@ -93,11 +93,14 @@ pub(crate) struct LoggedBatch {
     pub(crate) received_at: Monotonic,
     /// The commits of recorded calls, until the leader appends the entry. They are not encoded.
     pub(crate) traces: Vec<TraceContext>,
+    /// An overloaded leader has proposed it, after a pause that all its operations allowed. That is not encoded.
+    pub(crate) is_unhurried: bool,
 }
 
 impl LoggedBatch {
     pub(crate) fn new(batch: Batch) -> Self {
-        Self { batch: Arc::new(batch), encoded: None, received_at: clock::monotonic(), traces: Vec::new() }
+        let received_at = clock::monotonic();
+        Self { batch: Arc::new(batch), encoded: None, received_at, traces: Vec::new(), is_unhurried: false }
     }
 }
 
@@ -155,7 +158,7 @@ pub(crate) fn encode_entry(entry: &LogEntry) -> Bytes {
         EntryPayload::Blank => pb::entry::Payload::Blank(pb::Blank {}),
         EntryPayload::Normal(LoggedBatch { encoded: Some(written), .. }) => return written.clone(),
         EntryPayload::Normal(LoggedBatch { batch, encoded: None, .. }) => {
-            pb::entry::Payload::Batch(batch::encode(batch))
+            return batch::encode_entry(&entry_id_to(&entry.log_id), batch);
         }
         EntryPayload::Membership(members) => pb::entry::Payload::Membership(members_to(members)),
     };

@@ -16,7 +16,6 @@ mod tenant_demand;
 mod tenant_queues;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use holdfast_client::http::Quota;
@@ -48,8 +47,6 @@ pub(crate) struct Admission {
     pub(crate) shedding: Shedding,
     pub(crate) demand: TenantDemand,
     pub(crate) pauses: Arc<NodePauses>,
-    /// See [`crate::region::Region::is_behind`].
-    pub(crate) is_behind: AtomicBool,
     quotas: Quotas,
     rates: KeyRateLimiter,
 }
@@ -67,7 +64,6 @@ impl Admission {
             shedding: Shedding::default(),
             demand: TenantDemand::default(),
             pauses,
-            is_behind: AtomicBool::default(),
             quotas: Quotas::default(),
             rates: KeyRateLimiter::default(),
         }

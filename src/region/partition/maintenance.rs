@@ -2,7 +2,6 @@
 //! the disk and the groups.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -55,8 +54,7 @@ impl Region {
             self.keys.admission.demand.next_beat();
             self.keys.admission.pauses.forget();
             let batch_period = self.keys.admission.shedding.next_batch_period();
-            let is_behind = !batch_period.is_zero() && self.keys.admission.replays.is_on();
-            self.keys.admission.is_behind.store(is_behind, Ordering::Relaxed);
+            self.peers.set_overloaded(!batch_period.is_zero() && self.keys.admission.replays.is_on());
             self.store.count_beat();
             for partition in self.partitions.iter() {
                 partition.group.set_batch_period(batch_period);
