@@ -62,7 +62,8 @@ class Upstream:
         """Serves one request."""
         if request.target == "/ready" or request.target.endswith("/bare"):
             result = {"padding": _PADDING[: int(request.header("conformance-padding") or 0)]}
-            writer.write(wire.json_response(result, 200 if request.method == "GET" else 201).encode())
+            status = int(request.header("conformance-status") or (200 if request.method == "GET" else 201))
+            writer.write(wire.json_response(result, status).encode())
             return
         answer = await self._ledger.report(_report(request))
         if answer.get("throw"):

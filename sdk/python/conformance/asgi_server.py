@@ -117,7 +117,8 @@ class Service:
 
     async def _bare(self, request: Request) -> Response:
         await request.body()
-        return JSONResponse(scripted.bare_result(request.headers.get("conformance-padding")), 201)
+        status = int(request.headers.get("conformance-status") or 201)
+        return JSONResponse(scripted.bare_result(request.headers.get("conformance-padding")), status)
 
     async def _bare_job(self, request: Request) -> Response:
         async def work(_execution: Execution) -> Envelope:

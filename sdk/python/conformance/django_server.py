@@ -56,7 +56,8 @@ def serve(target: str, config: Json) -> None:
 
     def bare(request: HttpRequest) -> HttpResponseBase:
         request.read()
-        return JsonResponse(scripted.bare_result(request.headers.get("conformance-padding")), status=201)
+        status = int(request.headers.get("conformance-status") or 201)
+        return JsonResponse(scripted.bare_result(request.headers.get("conformance-padding")), status=status)
 
     def saga(request: HttpRequest) -> HttpResponseBase:
         return to_response(service.saga.run(json.loads(request.body)))

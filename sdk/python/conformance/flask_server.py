@@ -26,7 +26,8 @@ def compressed(request: Request, response: Response) -> Response:
 
 def bare() -> tuple[Json, int]:
     flask.request.get_data()
-    return scripted.bare_result(flask.request.headers.get("conformance-padding")), 201
+    status = int(flask.request.headers.get("conformance-status") or 201)
+    return scripted.bare_result(flask.request.headers.get("conformance-padding")), status
 
 
 def mounted(service: Service, mount: Json) -> flask.Flask:

@@ -7,14 +7,16 @@ import compression from "compression";
 import { executionOf, idempotency, send } from "holdfast-client/express";
 import { transact } from "holdfast-client/receipts";
 import pg from "pg";
-import { bareResult } from "./script.mjs";
+import { bareResult, bareStatus } from "./script.mjs";
 
 export async function listen({ target, client, config, script }) {
   const { default: express } = await import(target === "express4" ? "express4" : "express");
   // Express 4 does not look at the promise of a handler.
   const handle = (handler) => (req, res, next) => handler(req, res).catch(next);
   const raw = express.raw({ type: () => true, limit: "1mb" });
-  const bare = [raw, (req, res) => res.status(201).json(bareResult(req.get("conformance-padding")))];
+  const respond = (req, res) =>
+    res.status(bareStatus(req.get("conformance-status"))).json(bareResult(req.get("conformance-padding")));
+  const bare = [raw, respond];
   const bareJob = handle(async (req, res) => {
     const work = async () => bareResult(req.get("conformance-padding"));
     const options = { tenant: config.tenant };

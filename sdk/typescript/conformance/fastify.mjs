@@ -6,13 +6,14 @@ import compress from "@fastify/compress";
 import compression from "compression";
 import Fastify from "fastify";
 import { executionOf, idempotency } from "holdfast-client/fastify";
-import { bareResult } from "./script.mjs";
+import { bareResult, bareStatus } from "./script.mjs";
 
 export async function listen({ client, config, script }) {
   const app = Fastify();
   app.removeAllContentTypeParsers();
   app.addContentTypeParser("*", (request, payload) => request.early ?? buffer(payload));
-  const bare = (request, reply) => reply.code(201).send(bareResult(request.headers["conformance-padding"]));
+  const bare = ({ headers }, reply) =>
+    reply.code(bareStatus(headers["conformance-status"])).send(bareResult(headers["conformance-padding"]));
   const scripted = async (request, reply) => {
     const { status, headers, body } = await script.effect({
       name: request.headers["conformance-case"],

@@ -5,12 +5,12 @@ import { serve } from "@hono/node-server";
 import { executionOf, idempotency } from "holdfast-client/hono";
 import { Hono } from "hono";
 import { compress } from "hono/compress";
-import { bareResult } from "./script.mjs";
+import { bareResult, bareStatus } from "./script.mjs";
 
 export async function listen({ client, config, script }) {
   const bare = async (c) => {
     await c.req.arrayBuffer();
-    return c.json(bareResult(c.req.header("conformance-padding")), 201);
+    return c.json(bareResult(c.req.header("conformance-padding")), bareStatus(c.req.header("conformance-status")));
   };
   const describe = async (c) => ({
     name: c.req.header("conformance-case"),

@@ -8,6 +8,9 @@ const PADDING = randomBytes(500_000).toString("hex");
 /** The result of the bare handler, for the value of the header `Conformance-Padding`. */
 export const bareResult = (padding) => ({ padding: PADDING.slice(0, Number(padding ?? 0)) });
 
+/** Its status, for the value of the header `Conformance-Status`. */
+export const bareStatus = (status) => Number(status ?? 201);
+
 export class Script {
   constructor(client, config) {
     this.client = client;

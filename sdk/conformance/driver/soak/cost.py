@@ -16,7 +16,7 @@ from ..targets import MOUNTS, Server, Target
 from ..values import Object, require
 from . import postgres
 from .fleet import Setup
-from .orders import SIZES, Size, send_all
+from .orders import SIZES, Answer, Size, send_all
 
 _ROUNDS = 3
 #: How long the first rounds of each size do not count, in seconds: Node.js and the JVM compile meanwhile. A new
@@ -37,6 +37,10 @@ class _Route:
     is_replayed: bool = False
     #: Whether responses have `Idempotency-Status`.
     has_status: bool = True
+    #: The status with which the handler responds.
+    status: int = 201
+    #: Whether the store pauses these orders after the first failures.
+    is_paused: bool = False
 
 
 async def run(setup: Setup, orders: int) -> Object:
@@ -63,7 +67,7 @@ async def run(setup: Setup, orders: int) -> Object:
         await Store([node]).start()
         database = await stores.enter_async_context(postgres.running(setup.folder / "postgres.log"))
         for target in setup.targets:
-            mounts = {name: MOUNTS[name] for name in ("plain", "hook")}
+            mounts = {name: MOUNTS[name] for name in ("plain", "hook", "hook-failing")}
             server = Server(dataclasses.replace(target, workers=1), setup.folder, Ledger(), [node.port], mounts)
             server.use_tls(certificate, token)
             routes = _routes_of(server, node.process, database)
@@ -85,6 +89,9 @@ def _routes_of(server: Server, node: Process, database: postgres.Postgres) -> di
         "unprotected": bare,
         "request": dataclasses.replace(protected, path="/plain/bare", is_replayed=True),
         "webhook": dataclasses.replace(protected, path="/hook/bare"),
+        "refusal": dataclasses.replace(protected, path="/plain/bare", status=415),
+        "failure": dataclasses.replace(protected, path="/plain/bare", status=500),
+        "webhook in an outage": dataclasses.replace(protected, path="/hook-failing/bare", status=500, is_paused=True),
     }
     if server.target.has_cost_routes:
         routes["job"] = dataclasses.replace(protected, path="/job/bare")
@@ -148,7 +155,7 @@ async def _warm_up(routes: dict[str, _Route], size: Size, orders: int, seconds: 
 async def _round(routes: dict[str, _Route], size: Size, tiny_orders: int) -> dict[str, list[float]]:
     costs_us: dict[str, list[float]] = {}
     for name, route in routes.items():
-        orders = [size.new_order(route.path).encode() for _ in range(size.share_of(tiny_orders))]
+        orders = [size.new_order(route.path, route.status).encode() for _ in range(size.share_of(tiny_orders))]
         costs_us[name] = await _measure(route, size, orders, "executed")
         if route.is_replayed:
             costs_us[f"{name} replayed"] = await _measure(route, size, orders, "replayed")
@@ -161,6 +168,8 @@ async def _measure(route: _Route, size: Size, orders: list[bytes], status: str) 
     before_s = [process.processor_time_s() for process in processes]
     answers = await send_all(route.port, orders, size.callers)
     after_s = [process.processor_time_s() for process in processes]
-    expected = {(201, status if route.has_status else None)}
+    expected: set[Answer] = {(route.status, status if route.has_status else None)}
+    if route.is_paused:
+        answers, expected = answers - expected, {(429, None)}
     require(answers == expected, f"{route.service.log.stem} answered {route.path} with {answers}, not {expected}")
     return [1e6 * (after - before) / len(orders) for before, after in zip(before_s, after_s, strict=True)]

@@ -26,12 +26,17 @@ class Size:
     response_bytes: int
     callers: int
 
-    def new_order(self, path: str) -> wire.Request:
-        """Returns an order with a new key. For the mount `hook` it is signed like a delivery of GitHub."""
+    def new_order(self, path: str, status: int = 201) -> wire.Request:
+        """Returns an order with a new key, whose handler responds with that status.
+
+        For the mounts of webhooks it is signed like a delivery of GitHub.
+        """
         key = str(uuid.uuid4())
         body = f'{{"order": "{key}", "cart": {self._cart}}}'.encode()
         headers = [*wire.JSON, ("conformance-padding", str(self.response_bytes))]
-        if path.startswith("/hook/"):
+        if status != 201:
+            headers.append(("conformance-status", str(status)))
+        if path.startswith("/hook"):
             signature = hmac.digest(b"conformance", body, "sha256").hex()
             headers += [("x-github-delivery", key), ("x-hub-signature-256", f"sha256={signature}")]
         else:

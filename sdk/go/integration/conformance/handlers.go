@@ -75,7 +75,8 @@ func transaction(db *sql.DB) http.HandlerFunc {
 
 func bareResult(r *http.Request) (holdfast.Response, error) {
 	length := must(strconv.Atoi(cmp.Or(r.Header.Get("Conformance-Padding"), "0")))
-	return holdfast.JSON(http.StatusCreated, object{"padding": padding[:length]})
+	status := must(strconv.Atoi(cmp.Or(r.Header.Get("Conformance-Status"), "201")))
+	return holdfast.JSON(status, object{"padding": padding[:length]})
 }
 
 func randomHex(length int) string {

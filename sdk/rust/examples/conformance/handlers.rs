@@ -94,7 +94,8 @@ pub(crate) async fn bare(headers: HeaderMap, _body: bytes::Bytes) -> (StatusCode
     static PADDING: LazyLock<String> =
         LazyLock::new(|| (0..15_625_u32).map(|number| hex::encode(Sha256::digest(number.to_le_bytes()))).collect());
     let length = headers.get("conformance-padding").and_then(|value| value.to_str().ok()?.parse().ok());
-    (StatusCode::CREATED, Json(json!({ "padding": PADDING.get(..length.unwrap_or(0)) })))
+    let status = headers.get("conformance-status").and_then(|value| StatusCode::from_bytes(value.as_bytes()).ok());
+    (status.unwrap_or(StatusCode::CREATED), Json(json!({ "padding": PADDING.get(..length.unwrap_or(0)) })))
 }
 
 /// Reports the execution to the driver, and responds as the driver says.

@@ -61,7 +61,7 @@ class ScriptedController {
         response.setStatus(200);
     }
 
-    @PostMapping({"/bare", "/plain/bare", "/hook/bare"})
+    @PostMapping({"/bare", "/plain/bare", "/hook/bare", "/hook-failing/bare"})
     void bare(HttpServletRequest request, HttpServletResponse response) throws IOException {
         request.getInputStream().readAllBytes();
         Responses.send(response, bareResult(request));
@@ -163,7 +163,8 @@ class ScriptedController {
 
     private static Envelope bareResult(HttpServletRequest request) {
         int length = Math.max(request.getIntHeader("conformance-padding"), 0);
-        return Envelope.json(201, "{\"padding\":\"" + PADDING.substring(0, length) + "\"}");
+        int status = Math.max(request.getIntHeader("conformance-status"), 201);
+        return Envelope.json(status, "{\"padding\":\"" + PADDING.substring(0, length) + "\"}");
     }
 
     private static Envelope releaseAndThrow(Execution execution) {
