@@ -99,7 +99,11 @@ mod tests {
     use openraft::vote::RaftLeaderId as _;
 
     use super::*;
-    use crate::consensus::raft::types::{EntryId, Leader, Vote};
+    use crate::base::ids::{Digest, Epoch, RegionName};
+    use crate::consensus::raft::types::{EntryId, Leader, LoggedBatch, Vote};
+    use crate::rules::multi_region::command::{RenewLease, Ship};
+    use crate::rules::multi_region::state::StreamId;
+    use crate::storage::codec::batch::{Batch, GlobalOperation};
 
     /// A request that announces entry 1 as committed, and has these entries.
     fn request(indexes: &[u64]) -> Request {
@@ -129,6 +133,23 @@ mod tests {
             assert_eq!(next_entries(patience, &[&[], &[2]]).now_or_never(), Some(1));
             assert_eq!(next_entries(patience, &[&[]]).now_or_never(), None);
             assert_eq!(timeout(BEAT, next_entries(patience, &[&[]])).await, Ok(0));
+        }
+    }
+
+    #[test]
+    fn an_overload_delays_the_notice_of_a_periodic_batch_but_never_that_of_a_renewal() {
+        let (region, epoch) = (RegionName::parse("eu").unwrap(), Epoch::FIRST);
+        let stream = StreamId { home: region.home(), epoch, region: region.clone(), incarnation: 0 };
+        let ship = GlobalCommand::Ship(Ship { stream, first: 1, chain: Digest([0; 32]), mutations: Vec::new() });
+        let renewal = RenewLease { home: region.home(), region, incarnation: 0, epoch, lease_ms: 2_000 };
+        for (command, in_overload) in [(ship, Patience::Beat), (GlobalCommand::RenewLease(renewal), Patience::None)] {
+            let operations = vec![LogOperation::Global(Box::new(GlobalOperation { command, envelopes: Vec::new() }))];
+            let batch = LoggedBatch::new(Batch { clock_unix_ms: 0, is_dated: false, operations });
+            let found = [false, true].map(|is_unhurried| {
+                let payload = EntryPayload::Normal(LoggedBatch { is_unhurried, ..batch.clone() });
+                patience(&LogEntry { log_id: EntryId::new(Leader::new(1, 1).to_committed(), 1), payload })
+            });
+            assert_eq!(found, [Patience::None, in_overload]);
         }
     }
 }

@@ -410,3 +410,21 @@ fn home_to(operation: &GlobalOperation) -> pb::HomeOperation {
     let command = Some(codec::multi_region::command_to(&operation.command));
     pb::HomeOperation { command, envelopes: operation.envelopes.clone() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_has_the_bytes_of_its_message() {
+        let id = pb::LogId { term: 3, node_id: 2, index: 70_000 };
+        for envelope_bytes in [0, 100, 200_000] {
+            let command = multi_region::GlobalCommand::Prune { count: 1 };
+            let global = GlobalOperation { command, envelopes: vec![vec![7; envelope_bytes].into()] };
+            let operations = vec![LogOperation::Tick, LogOperation::Global(Box::new(global))];
+            let batch = Batch { clock_unix_ms: 1, is_dated: true, operations };
+            let message = pb::Entry { log_id: Some(id), payload: Some(pb::entry::Payload::Batch(encode(&batch))) };
+            assert!(encode_entry(&id, &batch) == codec::encode_message(&message), "{envelope_bytes} bytes");
+        }
+    }
+}
