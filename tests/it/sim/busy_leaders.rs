@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
@@ -17,6 +17,8 @@ use super::world::host;
 /// Clients of a heavy load, and of a light one.
 const MANY: u32 = 24;
 const FEW: u32 = 4;
+/// Longer than a leader waits for a lost voter.
+const MOMENT: Duration = Duration::from_millis(600);
 
 /// Lets clients place orders at node 1 for as long as `meanwhile` runs. Returns its result, and the slowest order.
 async fn with_clients<T>(
@@ -42,28 +44,35 @@ async fn with_clients<T>(
     Ok((result, slowest.get()))
 }
 
-/// The node whose tasks ran late once counts as busy for ten seconds.
+/// The regions are equally far apart. A slower disk makes node 3 the second to answer.
+fn let_node_2_answer_first() {
+    environment::set_sync_duration(Duration::from_millis(1));
+    environment::set_sync_duration_of(host(3), Duration::from_millis(8));
+}
+
+/// A node whose tasks ran late once counts as busy for ten seconds.
 fn make_busy() {
     environment::pause(host(1), Duration::from_millis(20));
 }
 
-/// The region that gets nearly all of node 1's requests, once the earlier votes are dropped. `None` if both others do.
-async fn only_voter(regions: &Regions) -> anyhow::Result<Option<u64>> {
+/// Whether node 2 gets nearly all requests of node 1, once the earlier votes are dropped.
+async fn is_node_3_spared(regions: &Regions) -> anyhow::Result<bool> {
     sleep(REPLICATED).await;
-    let (us, ap) = (votes(&regions.world, 2).await?, votes(&regions.world, 3).await?);
-    ensure!(us + ap > 20, "there are only {us} and {ap} votes");
-    Ok([(2, us, ap), (3, ap, us)].into_iter().find(|(_, own, other)| *own > 2 * other).map(|(node, ..)| node))
+    let (first, second) = (votes(&regions.world, 2).await?, votes(&regions.world, 3).await?);
+    ensure!(first > 20, "node 2 has only {first} votes");
+    Ok(second < first / 10)
 }
 
 #[test]
 fn only_a_busy_leader_under_heavy_load_spares_a_region_its_votes() -> anyhow::Result<()> {
     run(&apart(THREE, ROUND_TRIP)?, async |regions| {
+        let_node_2_answer_first();
         for (is_busy, clients) in [(false, MANY), (true, FEW), (true, MANY)] {
             if is_busy {
                 make_busy();
             }
-            let (voter, _) = with_clients(&regions, clients, only_voter(&regions)).await?;
-            ensure!(voter.is_some() == (is_busy && clients == MANY), "{voter:?}, {is_busy}, {clients} clients");
+            let (is_spared, _) = with_clients(&regions, clients, is_node_3_spared(&regions)).await?;
+            ensure!(is_spared == (is_busy && clients == MANY), "{is_spared} with {clients} clients, busy: {is_busy}");
         }
         Ok(())
     })
@@ -73,16 +82,18 @@ fn only_a_busy_leader_under_heavy_load_spares_a_region_its_votes() -> anyhow::Re
 fn a_busy_leader_that_loses_its_voter_fails_no_order() -> anyhow::Result<()> {
     for loss in [Loss::Killed, Loss::CutOff] {
         run(&apart(THREE, ROUND_TRIP)?, async move |regions| {
+            let_node_2_answer_first();
             make_busy();
             let lose_it = async {
-                loss.begin(&regions.world, only_voter(&regions).await?.context("both regions vote")?).await;
-                sleep(Duration::from_secs(1)).await;
+                ensure!(is_node_3_spared(&regions).await?);
+                loss.begin(&regions.world, 2).await;
+                sleep(MOMENT).await;
                 Ok(())
             };
             // The patience is two round trips and 100 ms. Then the other region takes a third.
             let ((), slowest) = with_clients(&regions, MANY, lose_it).await?;
             ensure!(slowest < 6 * ROUND_TRIP, "{slowest:?} while the voter is {loss:?}");
-            let ((), slowest) = with_clients(&regions, MANY, sleep(REPLICATED).map(Ok)).await?;
+            let ((), slowest) = with_clients(&regions, MANY, sleep(MOMENT).map(Ok)).await?;
             ensure!(slowest < 2 * ROUND_TRIP, "{slowest:?} after the voter was {loss:?}");
             Ok(())
         })?;
