@@ -35,10 +35,9 @@ class _Route:
     stores: tuple[Process, ...] = ()
     #: Whether each order is then sent again, which is measured by itself.
     is_replayed: bool = False
-    #: Whether responses have `Idempotency-Status`.
-    has_status: bool = True
-    #: The status with which the handler responds.
+    #: The status with which the handler responds, and the `Idempotency-Status` that the caller then gets.
     status: int = 201
+    outcome: str | None = "executed"
     #: Whether the store pauses these orders after the first failures.
     is_paused: bool = False
 
@@ -83,15 +82,17 @@ async def run(setup: Setup, orders: int) -> Object:
 
 
 def _routes_of(server: Server, node: Process, database: postgres.Postgres) -> dict[str, _Route]:
-    bare = _Route(server.processes[server.port], server.port, "/bare", has_status=False)
-    protected = dataclasses.replace(bare, stores=(node,), has_status=True)
+    bare = _Route(server.processes[server.port], server.port, "/bare", outcome=None)
+    protected = dataclasses.replace(bare, stores=(node,), outcome="executed")
     routes = {
         "unprotected": bare,
         "request": dataclasses.replace(protected, path="/plain/bare", is_replayed=True),
         "webhook": dataclasses.replace(protected, path="/hook/bare"),
-        "refusal": dataclasses.replace(protected, path="/plain/bare", status=415),
+        "refusal": dataclasses.replace(protected, path="/plain/bare", status=415, outcome="released"),
         "failure": dataclasses.replace(protected, path="/plain/bare", status=500),
-        "webhook in an outage": dataclasses.replace(protected, path="/hook-failing/bare", status=500, is_paused=True),
+        "webhook in an outage": dataclasses.replace(
+            protected, path="/hook-failing/bare", status=500, outcome="unknown", is_paused=True
+        ),
     }
     if server.target.has_cost_routes:
         routes["job"] = dataclasses.replace(protected, path="/job/bare")
@@ -133,7 +134,7 @@ async def _start_peer(
         return (await wire.send(port, SIZES["tiny"].new_order("/plain/bare"))).status == 201
 
     await process.wait_until(is_ready)
-    return _Route(process, port, "/plain/bare", (redis,), is_replayed=True, has_status=False)
+    return _Route(process, port, "/plain/bare", (redis,), is_replayed=True, outcome=None)
 
 
 async def _compare(target: Target, routes: dict[str, _Route], size: Size, orders: int) -> str:
@@ -156,19 +157,19 @@ async def _round(routes: dict[str, _Route], size: Size, tiny_orders: int) -> dic
     costs_us: dict[str, list[float]] = {}
     for name, route in routes.items():
         orders = [size.new_order(route.path, route.status).encode() for _ in range(size.share_of(tiny_orders))]
-        costs_us[name] = await _measure(route, size, orders, "executed")
+        costs_us[name] = await _measure(route, size, orders, route.outcome)
         if route.is_replayed:
-            costs_us[f"{name} replayed"] = await _measure(route, size, orders, "replayed")
+            costs_us[f"{name} replayed"] = await _measure(route, size, orders, route.outcome and "replayed")
     return costs_us
 
 
-async def _measure(route: _Route, size: Size, orders: list[bytes], status: str) -> list[float]:
+async def _measure(route: _Route, size: Size, orders: list[bytes], outcome: str | None) -> list[float]:
     """Returns the microseconds for each order in the service, and in each of its stores."""
     processes = [route.service, *route.stores]
     before_s = [process.processor_time_s() for process in processes]
     answers = await send_all(route.port, orders, size.callers)
     after_s = [process.processor_time_s() for process in processes]
-    expected: set[Answer] = {(route.status, status if route.has_status else None)}
+    expected: set[Answer] = {(route.status, outcome)}
     if route.is_paused:
         answers, expected = answers - expected, {(429, None)}
     require(answers == expected, f"{route.service.log.stem} answered {route.path} with {answers}, not {expected}")

@@ -72,11 +72,17 @@ async def send_all(port: int, orders: list[bytes], callers: int) -> set[Answer]:
 
 async def _call(port: int, unsent: Iterator[bytes]) -> set[Answer]:
     answers: set[Answer] = set()
-    reader, writer = await asyncio.open_connection(wire.HOST, port)
-    with contextlib.closing(writer):
-        for order in unsent:
-            response = wire.Response()
-            writer.write(order)
-            await wire.read_response(reader, response)
-            answers.add((response.status, response.header("idempotency-status")))
+    is_closed = True
+    while is_closed:
+        is_closed = False
+        reader, writer = await asyncio.open_connection(wire.HOST, port)
+        with contextlib.closing(writer):
+            for order in unsent:
+                response = wire.Response()
+                writer.write(order)
+                await wire.read_response(reader, response)
+                answers.add((response.status, response.header("idempotency-status")))
+                # Tomcat closes the connection after a 500.
+                if is_closed := response.header("connection") == "close":
+                    break
     return answers
