@@ -16,7 +16,7 @@ from ..targets import MOUNTS, Server, Target
 from ..values import Object, require
 from . import postgres
 from .fleet import Setup
-from .orders import SIZES, Answer, Size, send_all
+from .orders import SIZES, Size, send_all
 
 _ROUNDS = 3
 #: How long the first rounds of each size do not count, in seconds: Node.js and the JVM compile meanwhile. A new
@@ -169,8 +169,10 @@ async def _measure(route: _Route, size: Size, orders: list[bytes], outcome: str 
     before_s = [process.processor_time_s() for process in processes]
     answers = await send_all(route.port, orders, size.callers)
     after_s = [process.processor_time_s() for process in processes]
-    expected: set[Answer] = {(route.status, outcome)}
+    expected = (route.status, outcome)
     if route.is_paused:
-        answers, expected = answers - expected, {(429, None)}
-    require(answers == expected, f"{route.service.log.stem} answered {route.path} with {answers}, not {expected}")
+        # A trial runs now and then.
+        answers.discard(expected)
+        expected = (429, None)
+    require(answers == {expected}, f"{route.service.log.stem} answered {route.path} with {answers}, not {expected}")
     return [1e6 * (after - before) / len(orders) for before, after in zip(before_s, after_s, strict=True)]
