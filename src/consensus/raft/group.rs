@@ -369,11 +369,8 @@ impl Group {
     }
 
     /// When the operations have arrived that the farthest member sent on the last beat. `None` if they have by now, or if
-    /// they take too long to be waited for. In an overload they arrive at any time, and are written twice in a beat.
+    /// they take too long to be waited for.
     fn gathered_at(&self, operation: &LogOperation) -> Option<Monotonic> {
-        if self.peers.is_overloaded() {
-            return Some(clock::monotonic().plus(clock::until_beat(BEAT / 2)));
-        }
         let commit_delay = self.peers.commit_delay().recent(clock::monotonic());
         let way = gathering::arrival(operation, self.round_trip()?, commit_delay)?;
         let left = way.checked_sub(BEAT - clock::until_beat(BEAT))?;
