@@ -23,6 +23,8 @@ use crate::payload;
 
 /// Those of a node in a test.
 const PARTITIONS: NonZeroU16 = NonZeroU16::new(4).expect("it is not zero");
+/// So many grants at a time are never refused in one partition, however slow the node is.
+const ASSURED: usize = holdfast::base::limits::ASSURED_GRANTS_STEP / PARTITIONS.get() as usize;
 /// The number of connections, and of concurrent calls on each: the maximum that a node permits.
 const CONNECTIONS: usize = 12;
 const CALLS: usize = 1_000;
@@ -101,11 +103,7 @@ async fn a_full_queue_refuses_early_and_keeps_what_it_accepted() -> anyhow::Resu
         "{count} accepted, p50 {p50:?}, p99 {p99:?}; {refusals} refused, p50 {refused_p50:?}, p99 {refused_p99:?}"
     ));
     // How many more than the assured ones arrive before the first of them is late depends on the machine.
-    ensure!(
-        count >= holdfast::base::limits::ASSURED_GRANTS_STEP / usize::from(PARTITIONS.get()),
-        "only {count} of {} were accepted",
-        called.len()
-    );
+    ensure!(count >= ASSURED, "only {count} of {} were accepted", called.len());
     ensure!(refusals > 100, "only {refusals} of {} were refused: nothing was shown", called.len());
     // A call that was accepted and then ran into its deadline fails otherwise.
     for called in &refused {
@@ -144,7 +142,7 @@ async fn check_responses(node: &Node, called: &[TimedCall]) -> anyhow::Result<()
         }
         Ok(())
     });
-    futures_util::stream::iter(checks).buffer_unordered(256).collect::<Vec<_>>().await.into_iter().collect()
+    futures_util::stream::iter(checks).buffer_unordered(ASSURED).collect::<Vec<_>>().await.into_iter().collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
