@@ -51,11 +51,12 @@ pub(crate) async fn inject(
         move_home(cluster, target, target).await?;
     }
     inside.iter().try_for_each(|node| cluster.kill(*node))?;
-    cluster.repair_network()?;
     payments.retry_tail((number + 1) % regions.len());
     let is_met = async || Ok((payments.has_met_tail() && has_failed_over()).then_some(()));
     // The report names a case that did not occur.
     let _met = harness::until("the next region has met the tail", FAILOVER_DEADLINE, is_met).await;
+    // A repaired link delivers what it has held back, also for a sender that is dead. That may be the whole tail.
+    cluster.repair_network()?;
     inside.iter().try_for_each(|node| cluster.start(*node))?;
     let injected = InjectedFault { fault: RegionFault::KillRegion, target, from_ns, to_ns: clock::now_ns() };
     cluster.until_serving(SERVING_DEADLINE).await.context("after the first loss of a region")?;
