@@ -243,16 +243,19 @@ pub(crate) async fn checkpoint(client: &Client, key: &str, token: &str) -> Grant
     }
 }
 
-pub(crate) async fn claim(client: &Client, key: &str, nonce: u64) -> anyhow::Result<api::claim_response::Outcome> {
-    let request = api::ClaimRequest {
+pub(crate) fn claim_request(key: &str, nonce: u64) -> api::ClaimRequest {
+    api::ClaimRequest {
         tenant: TENANT.to_owned(),
         key: key.to_owned(),
         worker: "recovery-1".to_owned(),
         nonce: nonce.to_be_bytes().to_vec().into(),
         lease_ms: Some(LONG_MS),
         include_released: false,
-    };
-    match client.claim(request).await {
+    }
+}
+
+pub(crate) async fn claim(client: &Client, key: &str, nonce: u64) -> anyhow::Result<api::claim_response::Outcome> {
+    match client.claim(claim_request(key, nonce)).await {
         Ok(api::ClaimResponse { outcome: Some(outcome), .. }) => Ok(outcome),
         other => bail!("{key}: {other:?}"),
     }

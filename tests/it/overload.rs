@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::StreamExt as _;
 use holdfast_client::keys::{self, IdempotencyKey};
+use holdfast_client::proto::v1::claim_response::Outcome as Claimed;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::task::JoinSet;
 
@@ -17,7 +18,7 @@ use crate::call_error::CallError;
 use crate::client::Client;
 use crate::clock;
 use crate::harness::{self, Node, TestFolder};
-use crate::key_calls::{ReserveCall, TENANT, complete, fencing};
+use crate::key_calls::{ReserveCall, TENANT, claim, claim_request, complete, fencing};
 use crate::machine_faults::{Requirement, Strace, SyncFault, available};
 use crate::payload;
 
@@ -143,6 +144,46 @@ async fn check_responses(node: &Node, called: &[TimedCall]) -> anyhow::Result<()
         Ok(())
     });
     futures_util::stream::iter(checks).buffer_unordered(ASSURED).collect::<Vec<_>>().await.into_iter().collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claims_that_queue_up_are_refused_and_accepted_later() -> anyhow::Result<()> {
+    /// Far more than the assured ones, and far fewer than fill the queue of a partition.
+    const CLAIMS: usize = 200;
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    let (client, keys) = (&Client::grpc(node.address())?, keys_of_one_partition(CLAIMS));
+    for key in &keys {
+        ReserveCall::new(key, 1).once().lease_ms(2_000).granted(client).await?;
+    }
+    for key in &keys {
+        let is_held = |outcome| matches!(outcome, Outcome::OutcomeUnknown(_)).then_some(());
+        ReserveCall::new(key, 2).once().until(client, "held", is_held).await?;
+    }
+    let strace = Strace::attach(node.pid(), SyncFault::Delayed(Duration::from_secs(1)), place.root()).await?;
+    let claims = keys.iter().zip(0..).map(async |(key, number)| {
+        // A burst would be admitted whole.
+        tokio::time::sleep(Duration::from_millis(4) * number).await;
+        client.claim(claim_request(key, 3)).await
+    });
+    let answers = futures_util::future::join_all(claims).await;
+    strace.detach()?;
+    let refused = answers.iter().filter(|answer| answer.is_err()).count();
+    ensure!((1..=CLAIMS - ASSURED).contains(&refused), "{refused} of {CLAIMS} claims were refused");
+    for (key, answer) in keys.iter().zip(answers) {
+        let outcome = match answer {
+            Ok(answer) => answer.outcome,
+            Err(failure) => {
+                ensure!(failure.is_overloaded() && failure.definite && failure.retry_after, "{key}: {failure:?}");
+                Some(claim(client, key, 4).await?)
+            }
+        };
+        ensure!(matches!(outcome, Some(Claimed::Claimed(_))), "{key}: {outcome:?}");
+    }
+    node.stop().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,6 +19,7 @@ use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
 use crate::region::keys::registration::give_up;
 use crate::region::keys::replays::check_reportable;
+use crate::region::keys::reserve_checks::check_in_time;
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::token_signer::VerifyError;
 use crate::rules::cluster_config::losses::SEAL_NONCE;
@@ -304,6 +305,9 @@ impl KeyService {
             let outcome = ClaimOutcome::NotClaimable(RecordState::Completed);
             return Ok(Located { outcome, location: served.location() });
         }
+        // A claim costs as much as a new grant. Without a limit, the claims of a backlog delay each other until every
+        // one is granted after its worker has left, and its key is held again. The key's endpoint may not be known yet.
+        let permit = self.enter_gate(&served, &call.key.tenant, self.config.unnamed_severity())?;
         if served.needs_registration() {
             served.register(&call.key, until).await?;
         }
@@ -321,9 +325,12 @@ impl KeyService {
         }
         let worker = call.worker.as_str().into();
         let kind = CommandKind::Claim { scope, nonce: call.nonce.clone(), lease_ms: call.lease_ms, worker };
+        check_in_time(until)?;
         let led_at = clock::monotonic();
+        let reply = served.propose(&call.key, kind, Bytes::new()).await?;
+        permit.committed(clock::monotonic());
         #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
-        let outcome = match served.propose(&call.key, kind, Bytes::new()).await? {
+        let outcome = match reply {
             // Another region may have voided this grant (R9), so no worker gets it again. It ends with its lease.
             KeyReply::Claimed(grant) if !served.may_repeat(grant.token) => {
                 ClaimOutcome::NotClaimable(RecordState::InProgress)

@@ -17,13 +17,13 @@ use crate::region::admission::overload::GrantPermit;
 use crate::region::admission::quotas::{self, AdmissionDecision, PendingKeyGuard};
 use crate::region::admission::rate_limit;
 use crate::region::calls::{KeyLocation, Located, ReserveCall, ReserveOutcome};
-use crate::region::failure::{Cause, Certainty, Failure, RETRY, overloaded};
+use crate::region::failure::{Cause, Certainty, Failure, overloaded};
 use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{KeyView, LeaderCall};
 use crate::region::keys::losses::Comparison;
 use crate::region::keys::registration::give_up;
 use crate::region::keys::replays::reserve_command;
-use crate::region::keys::reserve_checks::{ReserveTerms, check_key_time};
+use crate::region::keys::reserve_checks::{ReserveTerms, check_in_time, check_key_time};
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::routing::{Routed, Serving};
 use crate::region::partition::Partition;
@@ -384,11 +384,7 @@ impl<'a> ReserveRun<'a> {
                 return Ok(Break(ReserveOutcome::Limited { limit, quota, retry_after }));
             }
         };
-        if clock::monotonic() > self.until {
-            return Err(
-                Cause::other("the call's timeout has passed, so the key was not granted: retry", RETRY).definite()
-            );
-        }
+        check_in_time(self.until)?;
         Ok(Continue(if served.needs_registration() { Finding::Unregistered } else { Finding::Grantable(proposal) }))
     }
 

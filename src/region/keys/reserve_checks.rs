@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_client::keys::{KeyKind, OBSERVED_PREFIX};
 
-use crate::base::clock;
+use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{Nonce, RecordKey, TenantId};
 use crate::base::limits;
 use crate::base::telemetry::metrics::Overload;
@@ -141,7 +141,7 @@ impl KeyService {
     }
 
     /// Takes a place among the grants in the making, unless they are delayed too much and the tenant has a part in that.
-    fn enter_gate(
+    pub(super) fn enter_gate(
         &self,
         served: &LeaderCall<'_>,
         tenant: &TenantId,
@@ -374,6 +374,14 @@ impl LeaderCall<'_> {
 
 fn is_observed(key: &RecordKey) -> bool {
     key.key.as_str().starts_with(OBSERVED_PREFIX)
+}
+
+/// Refuses a grant whose caller has stopped waiting. No one would use it, and its key could be held when its lease ends.
+pub(super) fn check_in_time(until: Monotonic) -> Result<(), Failure> {
+    if clock::monotonic() > until {
+        return Err(Cause::other("the call's timeout has passed, so the key was not granted: retry", RETRY).definite());
+    }
+    Ok(())
 }
 
 /// Refuses a tagged key whose time is too far ahead.

@@ -5,6 +5,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::*;
 use crate::base::ids::{IdempotencyKey, RecordKey, TenantId};
+use crate::region::calls::{ClaimCall, ClaimOutcome};
 use crate::rules::cluster_config::command::PolicySource;
 
 /// A call of another tenant.
@@ -21,6 +22,30 @@ async fn complete(node: &Fixture, call: &ReserveCall) {
 
 fn other_nonce(call: ReserveCall) -> ReserveCall {
     ReserveCall { nonce: Some(Nonce::parse(b"n2").unwrap()), ..call }
+}
+
+/// A forwarded call can wait in queues for all of its time. Its grant would reach no one, and the key would be held.
+#[tokio::test]
+async fn a_call_whose_timeout_has_passed_is_not_granted() {
+    let node = Fixture::sole_voter().await;
+    let (keys, passed) = (node.region.keys(), clock::monotonic());
+    token(&keys.reserve(&ReserveCall { lease_ms: Some(500), ..reserve("a") }, test_deadline()).await.unwrap().outcome);
+    let has_lapsed = || first(&node).group.record(&key("a")).unwrap()?.active_grant().is_none().then_some(());
+    clock::wait_until(&first(&node).slot.watchers.applied, test_deadline(), has_lapsed).await.unwrap();
+    let claim = ClaimCall {
+        key: key("a"),
+        worker: "w".into(),
+        nonce: None,
+        include_released: false,
+        lease_ms: Some(60_000),
+        received: passed,
+    };
+    for failure in
+        [keys.claim(&claim, passed).await.unwrap_err(), keys.reserve(&reserve("b"), passed).await.unwrap_err()]
+    {
+        assert!(!indefinite(&failure) && failure.to_string().contains("timeout has passed"), "{failure}");
+    }
+    assert!(matches!(keys.claim(&claim, test_deadline()).await.unwrap().outcome, ClaimOutcome::Claimed(_)));
 }
 
 /// As many calls as a tenant has room for wait for one key. Calls that need not wait are not affected, further ones

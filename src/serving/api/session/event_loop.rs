@@ -292,7 +292,11 @@ fn head_of(call: &v1::SessionCall, message: Bytes, received: Monotonic, decided_
 }
 
 fn is_grant(result: &CallResult) -> bool {
-    matches!(result, Ok(Answer::Reserve(v1::ReserveResponse { outcome: Some(Outcome::Granted(_)), .. })))
+    matches!(
+        result,
+        Ok(Answer::Reserve(v1::ReserveResponse { outcome: Some(Outcome::Granted(_)), .. })
+            | Answer::Claim(v1::ClaimResponse { outcome: Some(v1::claim_response::Outcome::Claimed(_)), .. }))
+    )
 }
 
 fn timeout_error(timeout_ms: u32) -> ApiError {
