@@ -5,6 +5,7 @@ import collections
 import contextlib
 import dataclasses
 import json
+import re
 import secrets
 from pathlib import Path
 
@@ -14,6 +15,9 @@ from .relay import Relay
 from .store import Node
 from .targets import TARGETS, Server
 from .values import Object
+
+#: Matches the `X-Request-Id` of an order. Each order has its own, also if it is a retry.
+ORDER_MARK = re.compile(rb"order-[0-9a-f]{16}")
 
 
 class Service:
@@ -47,6 +51,7 @@ class Service:
         """Returns the status of the response, with its `Idempotency-Status` if it has one."""
         key = key or secrets.token_hex()
         headers = [*wire.JSON, ("idempotency-key", key), ("conformance-case", key)]
+        headers.append(("x-request-id", f"order-{secrets.token_hex(8)}"))
         request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=json.dumps(body or {}).encode())
         response = await wire.send(self.server.port, request)
         return f"{response.status} {response.header('idempotency-status') or ''}".strip()

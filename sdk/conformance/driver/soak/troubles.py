@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from .. import proxies, wire
 from ..processes import START_LIMIT_S, eventually, free_port
 from ..relay import Relay
+from ..shop import ORDER_MARK
 from ..store import Node, leader_first, single_node, three_nodes
 from ..values import require
 from .caller import CLOSED, OPEN, Caller
@@ -254,5 +255,5 @@ async def _repeatedly(
 
 
 def _calls_on(way: Relay) -> int:
-    """Each Reserve describes its request, and so has the name of this header once."""
-    return way.passed.count(b"conformance-case")
+    """A Reserve describes its request. It repeats parts of that, so each mark counts once."""
+    return len(set(ORDER_MARK.findall(bytes(way.passed))))
