@@ -40,7 +40,7 @@ SUITES = {
     ],
     "frameworks": [
         """cd sdk/typescript && ./check setup && node_modules/.bin/tsc -p tsconfig.test.json --noCheck &&
-            npm ci --prefix frameworks --silent --no-audit --no-fund --ignore-scripts &&
+            npm ci --prefix frameworks --loglevel=error --no-audit --no-fund --ignore-scripts &&
             node --test --test-reporter=spec dist/dev/test/frameworks.js"""
     ],
     "rust": ["cargo check --locked --package holdfast-client --examples"],
