@@ -21,7 +21,8 @@ from support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
 
-RELEASED = "8c27d07a"
+#: The chart of this commit has no admission policy for updates.
+UNGUARDED = "8c27d07a"
 VALUES: Object = {
     "image": {"repository": "holdfast", "tag": "1"},
     "cluster": {"id": "payments"},
@@ -122,7 +123,14 @@ def namespace(plane: ControlPlane) -> Iterator[Namespace]:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return chart_of(RELEASED, tmp_path_factory.mktemp("released"))
+    """The chart of the last release."""
+    commit = run([REPOSITORY / "scripts/released", "--list"]).stdout.split()[-1]
+    return chart_of(commit, tmp_path_factory.mktemp("released"))
+
+
+@pytest.fixture(scope="module")
+def unguarded(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return chart_of(UNGUARDED, tmp_path_factory.mktemp("unguarded"))
 
 
 def chart_of(commit: str, directory: Path) -> Path:
@@ -161,8 +169,8 @@ def test_an_update_waits_for_a_node_that_is_down(namespace: Namespace) -> None:
     assert namespace.kubelet.stopped == [("holdfast-3", []), ("holdfast-1", []), ("holdfast-2", [])]
 
 
-def test_a_bad_image_stops_one_node_without_lookup(namespace: Namespace, released: Path) -> None:
-    namespace.sync({}, released)
+def test_a_bad_image_stops_one_node_without_lookup(namespace: Namespace, unguarded: Path) -> None:
+    namespace.sync({}, unguarded)
     namespace.wait_for("1")
     namespace.fall_behind("holdfast-1")
     namespace.sync(image("bad") | {"cluster": {"partitions": 16}})
@@ -210,12 +218,20 @@ def test_a_release_keeps_the_partitions_of_the_old_default(namespace: Namespace,
 def test_an_upgrade_from_the_released_chart(namespace: Namespace, released: Path) -> None:
     namespace.helm({}, chart=released)
     namespace.wait_for("1")
+    # With this flag, the values that the released chart lacks have no defaults.
+    namespace.helm(image("2"), "--reuse-values")
+    namespace.wait_for("2")
+    assert namespace.kubelet.stopped == ONE_AT_A_TIME
+
+
+def test_an_upgrade_without_an_admission_policy_needs_all_nodes(namespace: Namespace, unguarded: Path) -> None:
+    namespace.helm({}, chart=unguarded)
+    namespace.wait_for("1")
     namespace.fall_behind("holdfast-1")
     assert "2 of 3 nodes are ready" in namespace.helm(image("2"), check=False).stderr
     namespace.kubelet.behind.clear()
     namespace.wait_for("1")
-    # With this flag, the values that the released chart lacks have no defaults.
-    namespace.kubelet.wait("the upgrade", lambda: not namespace.helm(image("2"), "--reuse-values", check=False).stderr)
+    namespace.kubelet.wait("the upgrade", lambda: not namespace.helm(image("2"), check=False).stderr)
     namespace.wait_for("2")
     assert namespace.kubelet.stopped == ONE_AT_A_TIME
 
@@ -233,14 +249,14 @@ def test_an_update_waits_for_another_release_of_its_region(namespace: Namespace)
     assert namespace.kubelet.stopped == [("holdfast-3", [])]
 
 
-def test_manual_updates_need_no_rights_outside_the_namespace(namespace: Namespace, released: Path) -> None:
+def test_manual_updates_need_no_rights_outside_the_namespace(namespace: Namespace, unguarded: Path) -> None:
     binding = {
         "metadata": {"name": "ada"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"kind": "User", "name": "ada"}],
     }
     namespace.plane.api("POST", f"/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace.name}/rolebindings", binding)
-    namespace.helm({}, "--kube-as-user=ada", chart=released)
+    namespace.helm({}, "--kube-as-user=ada", chart=unguarded)
     namespace.wait_for("1")
     refused = "validatingadmissionpolicies"
     wait_until("the refusal", lambda: refused in namespace.helm(image("bad"), "--kube-as-user=ada", check=False).stderr)
